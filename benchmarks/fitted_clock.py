@@ -146,7 +146,7 @@ def print_errors(setup: str, folder: Path) -> None:
     print("\n| case | Mbit/s | measured | predicted | error |\n|---|---:|---:|---:|---:|")
     for case, run in zip(UNSEEN[setup], read_runs([folder / "unseen"]), strict=True):
         bandwidth = None if case.mbit == fitted_mbit else directions * case.mbit * 1e6 / 8
-        (retimed,) = retime_runs([run], {"path": str(path), "bandwidth_bytes": bandwidth}).runs
+        (retimed,), _ = retime_runs([run], {"path": str(path), "bandwidth_bytes": bandwidth})
         file = run.folder / STOPWATCH
         ends = json.loads(file.read_text()) if setup != "deployed" else run.history
         measured = average_rounds(ends, "wall_seconds")

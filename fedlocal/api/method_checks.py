@@ -80,7 +80,8 @@ def check_method_subclass(method: Method) -> None:
         )
     classes = type(method).__mro__
     for kind in classes[: classes.index(Method)]:
-        for key in {"lr", "period", "epochs"} & {*vars(kind)} - {*_list_dataclass_fields(kind)}:
+        fields = vars(kind).get("__dataclass_fields__", ())
+        for key in {"lr", "period", "epochs"} & {*vars(kind)} - {*fields}:
             if vars(kind)[key] != getattr(method, key):
                 warn(
                     f"the class attribute {kind.__name__}.{key} has no effect, and the run uses"
@@ -123,11 +124,6 @@ def _check_hook_signature(method: Method, hook: str) -> None:
         raise ValueError(
             f"{type(method).__name__}.{hook} must take ({', '.join(arguments)}): {error}"
         ) from None
-
-
-def _list_dataclass_fields(cls: type) -> list[str]:
-    """Return a class's dataclass field names; empty unless the class itself is a dataclass."""
-    return [*vars(cls).get("__dataclass_fields__", ())]
 
 
 def _list_unsupported_settings(

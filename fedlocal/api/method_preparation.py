@@ -62,7 +62,7 @@ from fedlocal.rounds.evaluations.scoring import Evaluate, sample_train_loss_exam
 from fedlocal.rounds.extensions.attack import find_honest_example_indices, select_honest_clients
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
-from fedlocal.rounds.goal import Goal, KeepBest, Mode, resolve_min_max_mode
+from fedlocal.rounds.goal import Goal, KeepBest, resolve_min_max_mode
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots.period import period_of
 from fedlocal.utils.checks import check_integer
@@ -317,25 +317,12 @@ def _resolve_monitored_metrics(
     """
     goal = replace(sim.goal, metric=sim.goal.column)
     if goal.column not in COST_FIELDS and (goal.is_set or goal.column != Goal().column):
-        goal = replace(
-            goal, mode=_resolve_metric_direction(sim, "goal.metric", goal.column, goal.mode)
-        )
+        is_higher = is_higher_better(sim, goal.column)
+        mode = resolve_min_max_mode("goal.metric", goal.column, goal.mode, is_higher)
+        goal = replace(goal, mode=mode)
     best = None if goal.patience is None else KeepBest(goal.column, goal.mode)
     if checkpoint.best is not None:
-        mode = _resolve_metric_direction(sim, "checkpoint.best", checkpoint.best, checkpoint.mode)
+        is_higher = is_higher_better(sim, checkpoint.best)
+        mode = resolve_min_max_mode("checkpoint.best", checkpoint.best, checkpoint.mode, is_higher)
         best = KeepBest(checkpoint.best, mode)
     return replace(sim, goal=goal, keep_best=best)
-
-
-def _resolve_metric_direction(
-    sim: MethodSimulation, config_key: str, metric_name: str, mode: Mode
-) -> Mode:
-    """Return whether larger ("max") or smaller ("min") values of a monitored metric are better.
-
-    Args:
-        sim: The run.
-        config_key: The setting that names the metric, such as "goal.metric", for error messages.
-        metric_name: The metric's name in the run's history, such as "test_loss".
-        mode: The user's choice; "auto" infers the direction from the metric.
-    """
-    return resolve_min_max_mode(config_key, metric_name, mode, is_higher_better(sim, metric_name))

@@ -7,6 +7,7 @@ from fedlocal.config.job import Job
 from fedlocal.config.run_banner import print_run_banner
 from fedlocal.data.folds import Site
 from fedlocal.jobs.job_names import format_job_log_label
+from fedlocal.migrations import read_stored
 from fedlocal.report.analysis.comparable import SCORE_MEANINGS, mask_incomparable_metrics
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.show import (
@@ -24,7 +25,6 @@ from fedlocal.runtime.explanation import format_execution_notice
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.published import PUBLISHED
-from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import SUMMARY
 
 
@@ -82,7 +82,7 @@ def print_result(
         was_finished: Whether the run was finished before this command.
     """
     name = run_metadata["name"]
-    summary = read_json(folder / SUMMARY)
+    summary = read_stored("summary", folder / SUMMARY)
     note = spent = ""
     if was_finished:
         # This command may have given another length, which is part of the default name.

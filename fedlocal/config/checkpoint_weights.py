@@ -12,7 +12,7 @@ from omegaconf import DictConfig
 from torch import Tensor, nn
 
 from fedlocal.config.errors import instantiate_group
-from fedlocal.migrations import upgrade
+from fedlocal.migrations import read_stored
 from fedlocal.migrations.weights import (
     compute_flat_weights,
     find_buffer_names,
@@ -26,7 +26,7 @@ from fedlocal.objective.options import ModelOptions
 from fedlocal.objective.training_copy import copy_model_for_training
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint, read_checkpoint_file
 from fedlocal.runs.checkpoints.global_weights import select_state_dict_entries
-from fedlocal.utils.reading import read_json, wrap_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import CHECKPOINT, MODEL, ORIGIN
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import BufferSpec, ParamSpec
@@ -40,7 +40,7 @@ def read_run_config(folder: Path) -> dict[str, Any]:
     if not path.is_file():
         return {}
     with wrap_parse_errors(path, "the origin of a run"):
-        return upgrade("origin", read_json(path), path)["config"]
+        return read_stored("origin", path)["config"]
 
 
 @dataclass(frozen=True, eq=False)

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
-from omegaconf.errors import OmegaConfBaseException
 
+from fedlocal.config.replaced_options import select_value
 from fedlocal.utils.units import Numbers, parse_bandwidth, parse_seconds
 
 PARSERS: dict[str, Callable[[str], Numbers]] = {
@@ -25,10 +25,10 @@ def convert_clock_units(cfg: DictConfig) -> None:
         ValueError: A text has no known unit.
     """
     # A user's clock may read texts of its own.
-    if not str(_select_value(cfg, "clock._target_")).startswith("fedlocal."):
+    if not str(select_value(cfg, "clock._target_")).startswith("fedlocal."):
         return
     for key in PARSERS:
-        value = _select_value(cfg, key)
+        value = select_value(cfg, key)
         if (converted := convert_clock_value(key, value)) != value:
             OmegaConf.update(cfg, key, converted, merge=False)
 
@@ -36,7 +36,7 @@ def convert_clock_units(cfg: DictConfig) -> None:
 def restore_clock_numbers(cfg: DictConfig, stored: Mapping[str, Any]) -> None:
     """Take the clock's equal values from a run's flat settings, since a resume tells 1 from 1.0."""
     for key, value in stored.items():
-        if key.startswith("clock.") and value is not None and _select_value(cfg, key) == value:
+        if key.startswith("clock.") and value is not None and select_value(cfg, key) == value:
             OmegaConf.update(cfg, key, value, merge=False)
 
 
@@ -52,12 +52,3 @@ def convert_clock_value(key: str, value: Any) -> Any:
         return PARSERS[key](value) if isinstance(value, str) else value
     except ValueError as error:
         raise ValueError(f"{key}: {error}") from None
-
-
-def _select_value(cfg: DictConfig, key: str) -> Any:
-    """Return a plain value; None if it is missing, or refers to one that is not yet known."""
-    try:
-        value = OmegaConf.select(cfg, key)
-        return OmegaConf.to_container(value, resolve=True) if OmegaConf.is_list(value) else value
-    except OmegaConfBaseException:
-        return None

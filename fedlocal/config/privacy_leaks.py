@@ -11,12 +11,12 @@ from fedlocal.config.checkpoint_weights import read_run_config
 from fedlocal.config.data import VALIDATION_FRACTION_KEY
 from fedlocal.config.initial_weights import locate_weights, read_checkpoint_guarantee
 from fedlocal.data.dataset import Dataset
-from fedlocal.migrations import upgrade
+from fedlocal.migrations import read_stored
 from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.privacy.leakage import build_infinite_privacy_cost
 from fedlocal.runs.results.model_privacy import UNPROTECTED, get_dp_guarantee, read_dp_guarantee
 from fedlocal.utils.checksums import verify_checksum
-from fedlocal.utils.reading import FileRefused, read_json
+from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_layout import CHECKSUMS, SUMMARY
 from fedlocal.utils.secret_files import uses_differential_privacy
 
@@ -67,7 +67,7 @@ def find_pretraining_privacy_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
     else:
         guarantee = read_dp_guarantee(weights)
         path = folder / SUMMARY
-        summary = upgrade("summary", read_json(path), path) if path.is_file() else {}
+        summary = read_stored("summary", path) if path.is_file() else {}
     description = f"the initial weights, by the private run that wrote {weights}"
     if isinstance(source_dataset := (summary.get("config") or {}).get("dataset"), Mapping):
         if _has_same_source(source_dataset, cfg.dataset):

@@ -11,9 +11,9 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from fedlocal.migrations import FORMAT, upgrade
+from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import read_json, wrap_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 
 # With two sites, each could subtract its own update from a masked sum.
 MIN_MASKED_SITES = 3
@@ -128,7 +128,7 @@ def load_roster(path: Path) -> Roster:
     with wrap_parse_errors(
         path, "a roster", "copy the file that `fedlocal-deploy admit` has written"
     ):
-        content = upgrade("roster", read_json(path), path)
+        content = read_stored("roster", path)
         if "sites" not in content:
             raise ValueError("it lists no sites")
         check_site_names([site["name"] for site in content["sites"]])

@@ -11,9 +11,9 @@ from operator import index
 from pathlib import Path
 from typing import Any
 
-from fedlocal.migrations import FORMAT, upgrade
+from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import read_json, wrap_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import SITES
 
 UNKNOWN_DEVICE = "an unknown device"
@@ -195,7 +195,7 @@ def load_payload_byte_counts(folder: Path, rounds_done: int) -> PayloadCount:
 
 
 def _read_sites_file(path: Path) -> dict[str, Any]:
-    return upgrade("sites", read_json(path), path)
+    return read_stored("sites", path)
 
 
 def _format_current_time() -> str:

@@ -18,7 +18,7 @@ from fedlocal.jobs.stored_run import (
     check_layers_and_code_unchanged,
 )
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.migrations import upgrade
+from fedlocal.migrations import read_stored
 from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, apply_privacy_restarts
 from fedlocal.rounds.privacy.resume_checks import runs_on_flower_nodes
 from fedlocal.rounds.progress import Progress
@@ -33,7 +33,6 @@ from fedlocal.runs.checkpoints.lost_rounds import (
 from fedlocal.runs.checkpoints.private_resume import list_dp_noise_restarts
 from fedlocal.runs.record.record import RunRecord, load_record
 from fedlocal.tracking.tensorboard import read_last_logged_round
-from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.secret_files import uses_differential_privacy
@@ -162,7 +161,7 @@ def add_privacy_cost_of_restarts(folder: Path, job: Job) -> AnySimulation:
     """
     if job.simulation.account is None:
         return job.simulation
-    report = upgrade("summary", read_json(folder / SUMMARY), folder / SUMMARY).get("privacy") or {}
+    report = read_stored("summary", folder / SUMMARY).get("privacy") or {}
     return apply_privacy_restarts(
         job.strategy_simulation, [Restart(**each) for each in report.get(RESTARTS, ())]
     )

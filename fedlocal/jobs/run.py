@@ -143,15 +143,7 @@ def _run_locked_job(
     sweep_name: str | None,
     pending_signals: Sequence[int],
 ) -> list[Row]:
-    """Train a job from its start or its checkpoint, write its results, and return its metric rows.
-
-    Args:
-        job: The job. If it has already finished, the stored rows are returned.
-        folder: Its output folder, which the caller has locked.
-        metadata: Its name, overrides and configuration, for the summary.
-        sweep_name: The name of its sweep, if any.
-        pending_signals: OS signals received so far; any of them stops the run after the round.
-    """
+    """Do the work of `run_job` in a folder that the caller has locked."""
     origin = create_origin(metadata["overrides"], metadata["config"])
     metadata = metadata | {"used": fill_step_counts(metadata["used"], job.simulation)}
     auto_set_thread_count(job.simulation)

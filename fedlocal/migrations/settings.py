@@ -177,11 +177,7 @@ def drop_later_settings(
 ) -> Content:
     """Return a job's settings without the defaults that fedlocal has gained since a stored run.
 
-    Args:
-        settings: The job's configuration.
-        stored: The configuration of the run.
-        version: The version that began the run.
-        typed_keys: The keys of the job's overrides, which stay.
+    `version` began that run, `stored` is its configuration, and the job's `typed_keys` stay.
     """
     if has_all_keys(version):
         return settings

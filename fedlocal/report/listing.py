@@ -2,7 +2,6 @@
 
 import argparse
 import csv
-import json
 import os
 import sys
 from collections.abc import Iterator
@@ -13,7 +12,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from fedlocal.migrations import upgrade
+from fedlocal.migrations import read_stored, upgrade
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import is_folder_locked
 from fedlocal.utils.outputs import ignore_stdio_errors
@@ -103,7 +102,7 @@ def read_run_entry(folder: Path) -> RunEntry:
     file = folder / SUMMARY
     try:
         if file.exists():
-            row = record = upgrade("summary", json.loads(file.read_bytes()), file)
+            row = record = read_stored("summary", file)
             state = "diverged" if record.get("diverged") else "finished"
         else:
             row = _read_last_row(folder)
@@ -149,7 +148,7 @@ def _read_start_settings(folder: Path) -> dict[str, Any]:
     """
     origin = folder / ORIGIN
     if origin.exists():
-        return upgrade("origin", json.loads(origin.read_bytes()), origin)
+        return read_stored("origin", origin)
     path = folder / HYDRA_RECORDS / "overrides.yaml"
     return upgrade("hydra", {"overrides": yaml.safe_load(path.read_text(encoding="utf-8"))}, path)
 

@@ -42,17 +42,7 @@ def compute_full_loss(
     full_batch: Tree,
     loss_context: Tree = (),
 ) -> Tree:
-    """Compute the mean loss over all of one client's examples, as a scalar tensor.
-
-    Args:
-        gradient_functions: Functions that compute the gradient and the loss of one batch.
-        x: The shared parameters, [P].
-        parts: Personal parameters and buffers of the model.
-        full_batch: The client's example indices in chunks (a `FullBatch`); with () the result is
-            ().
-        loss_context: Extra inputs of the loss, such as the received global model; () if it needs
-            none.
-    """
+    """Compute the mean loss [] over a client's examples; see `compute_full_gradient`."""
 
     def compute_batch_loss(batch: Batch) -> Tensor:
         return gradient_functions.plain(x, parts, batch._replace(known=loss_context)).loss

@@ -7,10 +7,9 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from fedlocal.migrations import FORMAT, upgrade
+from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
-from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import WARNINGS
 from fedlocal.utils.run_warnings import LOG_CATEGORY, LOG_LOCK, WarningLog, get_warning_log
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
@@ -94,7 +93,7 @@ def read_warnings(folder: Path) -> dict[str, str]:
     if not (folder / WARNINGS).exists():
         return {}
     try:
-        entries = upgrade("warnings", read_json(folder / WARNINGS), folder / WARNINGS)["warnings"]
+        entries = read_stored("warnings", folder / WARNINGS)["warnings"]
         return {str(entry["message"]): str(entry["category"]) for entry in entries}
     except (OSError, ValueError, KeyError, TypeError):
         return {UNREADABLE_MESSAGE: LOG_CATEGORY}

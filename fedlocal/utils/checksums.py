@@ -1,8 +1,10 @@
 """Checksums of the files in a folder, in the format of sha256sum: `sha256sum -c SHA256SUMS`."""
 
 import hashlib
+import json
 from collections.abc import Collection, Mapping
 from pathlib import Path
+from typing import Any
 
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import FileRefused
@@ -69,6 +71,11 @@ def verify_checksum(path: Path, *other_digests: str) -> None:
             f"{path} has changed since its run wrote it (see `sha256sum -c {CHECKSUMS}`); restore"
             f" it, or remove {CHECKSUMS} to use it anyway"
         )
+
+
+def digest_json(content: Mapping[str, Any]) -> str:
+    """Return the SHA-256 of a mapping's JSON, whatever the order of its keys."""
+    return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()
 
 
 def _hash_file(path: Path) -> str:

@@ -151,7 +151,7 @@ def test_a_sweep_takes_the_file_and_a_report_changes_its_bandwidth(cli):
     assert cli(*line.split()).code == 0
     swept = read_runs([Path("sweep")])
     assert [run.summary["sim_seconds"] for run in swept] == pytest.approx([1.5, 1.3])
-    slower = retime_runs(swept, {"bandwidth_bytes": 13e3}).runs
+    slower = retime_runs(swept, {"bandwidth_bytes": 13e3})[0]
     assert [run.summary["sim_seconds"] for run in slower] == pytest.approx([4.5, 4.3])
 
 

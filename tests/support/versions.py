@@ -16,7 +16,7 @@ def as_written_by(folder, version, number):
     del origin[provenance.CHECKSUM]
     origin["format"], origin["versions"]["fedlocal"] = number, version
     origin["code"]["fedlocal/rounds/server.py"] = "other"
-    text = json.dumps({provenance.CHECKSUM: provenance._compute_checksum(origin)} | origin)
+    text = json.dumps({provenance.CHECKSUM: provenance.digest_json(origin)} | origin)
     (folder / "origin.json").write_text(text)
     (path,) = (folder / "checkpoint").glob("*.pt")
     torch.save(torch.load(path) | {"format": number}, path)

@@ -14,11 +14,11 @@ from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import Declined
 from fedlocal.flower.roster import Roster
 from fedlocal.flower.secure.lost_sites import has_full_batch_client
-from fedlocal.migrations import FORMAT, upgrade
+from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import read_json, wrap_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 # Folder in the node's folder, with a file for each run and for each roster's weights.
@@ -131,7 +131,7 @@ def _digest_seed_or_initial_weights(node: Node) -> str:
 def _load_aggregation_history(path: Path) -> dict[str, Any]:
     """Read a JSON file of the site's secure aggregation history."""
     with wrap_parse_errors(path, "a record of masked sums"):
-        return upgrade("masked_sums", read_json(path), path)
+        return read_stored("masked_sums", path)
 
 
 def _save_aggregation_history(path: Path, content: dict[str, Any]) -> None:

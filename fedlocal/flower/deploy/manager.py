@@ -29,11 +29,10 @@ from fedlocal.flower.deploy.submissions import (
 )
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED
-from fedlocal.migrations import upgrade
+from fedlocal.migrations import read_stored
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import is_folder_locked, lock_folder
-from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import STOP, SUMMARY
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
@@ -147,7 +146,7 @@ class RunManager:
         stop = Path(submission.folder, STOP)
         reason = run.details.removeprefix(EXCEPTION_PREFIX)
         if run.end == "completed" and summary.exists() and not stop.exists():
-            divergence = upgrade("summary", read_json(summary), summary).get("divergence", "")
+            divergence = read_stored("summary", summary).get("divergence", "")
             self._set_state(submission, "failed" if divergence else "finished", divergence)
         elif run.end != "failed":
             self._set_state(submission, "stopped")

@@ -33,9 +33,9 @@ from fedlocal.flower.roster import (
     parse_public_key,
     save_roster,
 )
-from fedlocal.migrations import FORMAT, upgrade
+from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import read_json, read_text, wrap_parse_errors
+from fedlocal.utils.reading import read_text, wrap_parse_errors
 
 REVOKED = "revoked"
 ROSTERS = "rosters"
@@ -154,7 +154,7 @@ def _read_join_request(path: Path) -> tuple[str, str]:
     with wrap_parse_errors(
         path, "a site's request", "`fedlocal-deploy request` writes such a file"
     ):
-        request = upgrade("request", read_json(path), path)
+        request = read_stored("request", path)
         if not {"name", "key"} <= {*request}:
             raise ValueError("it lacks a name or a key")
         check_site_names([request["name"]])

@@ -14,8 +14,7 @@ from fedlocal.flower.deploy.control_api import ControlApi
 from fedlocal.flower.deploy.running_service import find_superlink, format_restart_advice
 from fedlocal.flower.deploy.submissions import Submission, load_submissions
 from fedlocal.flower.sites import load_site_activity, load_sites
-from fedlocal.migrations import upgrade
-from fedlocal.utils.reading import read_json
+from fedlocal.migrations import read_stored
 from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN
 
 # Endings of the names of the metrics that the text shows; the JSON has all.
@@ -138,7 +137,7 @@ def _read_run_status(submission: Submission) -> dict[str, Any]:
     folder = Path(submission.folder)
     metrics = read_latest_metrics(folder)
     origin = folder / ORIGIN
-    config = upgrade("origin", read_json(origin), origin)["config"] if origin.exists() else {}
+    config = read_stored("origin", origin)["config"] if origin.exists() else {}
     sites = load_sites(folder) if submission.is_active else []
     return {
         "folder": submission.folder,

@@ -15,10 +15,10 @@ from pathlib import Path
 from time import time
 from typing import Literal
 
-from fedlocal.migrations import FORMAT, upgrade
+from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
+from fedlocal.utils.reading import FileRefused, wrap_parse_errors
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 SUBMITTED = "submitted"
@@ -111,7 +111,7 @@ def _read_submission(path: Path) -> Submission | None:
         return None
     try:
         with wrap_parse_errors(path, "a submitted run", "submit the run again"):
-            return Submission(**upgrade("command", read_json(path), path))
+            return Submission(**read_stored("command", path))
     except FileRefused as error:
         warn_once(str(error))
         return None

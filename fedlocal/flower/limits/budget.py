@@ -11,7 +11,6 @@ import os
 from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import contextmanager
-from hashlib import sha256
 from math import fsum, inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,6 +19,7 @@ from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.refusals import BudgetSpent, Declined
 from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.checksums import digest_json
 from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
@@ -93,7 +93,7 @@ def charge_privacy_budget(
             cost,
         )
         stored = {"format": FORMAT} | record
-        text = json.dumps(stored | {"checksum": _compute_checksum(stored)}, indent=1)
+        text = json.dumps(stored | {"checksum": digest_json(stored)}, indent=1)
         for name, content in ((BUDGET_FILE, text), (COUNTER_FILE, record["requests"])):
             write_atomically(folder / name, f"{content}\n", OWNER_ONLY_MODE)
             # A power failure could otherwise undo the renaming.
@@ -208,16 +208,11 @@ def _load_budget_record(limits: Limits) -> BudgetRecord:
         stored = read_json(path)
         checksum = stored.pop("checksum")
         record = upgrade("budget", stored, path)
-        if checksum != _compute_checksum(stored):
+        if checksum != digest_json(stored):
             raise ValueError("its checksum is wrong")
         if counter.exists() and record["requests"] < int(counter.read_bytes()):
             raise ValueError("it lacks the latest requests")
     return record
-
-
-def _compute_checksum(record: BudgetRecord) -> str:
-    """Return the SHA-256 hex digest of a budget record's JSON, to detect a damaged file."""
-    return sha256(json.dumps(record, sort_keys=True).encode()).hexdigest()
 
 
 @contextmanager

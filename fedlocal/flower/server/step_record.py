@@ -17,7 +17,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.refusals import BudgetSpent
 from fedlocal.flower.server.site_noise import fit_noise_to_budgets, replace_noise_multipliers
 from fedlocal.flower.sites import Site
-from fedlocal.migrations import FORMAT, upgrade
+from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.sites import RequestedSteps, SiteAccount
 from fedlocal.rounds.progress import Progress
@@ -25,7 +25,7 @@ from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import read_json, wrap_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import REQUESTED_STEPS, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
 
@@ -68,7 +68,7 @@ class StepRecord:
     def load(self) -> None:
         """Load the step counts and noise multipliers; raise FileRefused for a damaged file."""
         with wrap_parse_errors(self.path, "the requested steps of a private run"):
-            content = upgrade("requested_steps", read_json(self.path), self.path)
+            content = read_stored("requested_steps", self.path)
             steps = np.array(content["steps"], np.int64).reshape(len(self._account.sites))
             self._requested = RequestedSteps(steps, int(content["last_round"]))
             self.facts = dict(content["facts"])

@@ -6,11 +6,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from fedlocal.migrations import upgrade
+from fedlocal.migrations import read_stored
 from fedlocal.report.analysis.measured_seconds import has_measured_seconds
 from fedlocal.report.runs import FinishedRun
 from fedlocal.runs.record.record import load_record
-from fedlocal.utils.reading import read_json
 
 # Key of the clock, its factor to the printed unit, and the text around its value.
 _TERMS = (
@@ -49,7 +48,7 @@ def _read_clock(run: FinishedRun) -> tuple[dict[str, Any], str]:
         stated = {key: value for key, value in clock.items() if value is not None}
         with suppress(OSError, ValueError, TypeError):
             path = Path(clock["path"]).expanduser()
-            stated = upgrade("clock", read_json(path), path) | stated
+            stated = read_stored("clock", path) | stated
         source = f"fitted in {clock['path']}"
         return stated, source + ", but for the bandwidth" * bool(clock.get("bandwidth_bytes"))
     if target == "FittedClock":

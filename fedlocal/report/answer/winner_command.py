@@ -6,11 +6,12 @@ from math import isclose
 from fedlocal.config.arguments import build_searchpath_override
 from fedlocal.config.baselines import MATCHED_JOBS, override_key
 from fedlocal.config.per_strategy import drop_per_strategy_overrides
+from fedlocal.migrations import read_stored
 from fedlocal.report.analysis.target import get_target_metric
 from fedlocal.report.answer.ranking import rank_configurations
 from fedlocal.report.overrides import get_run_setting_text
 from fedlocal.report.report import Report
-from fedlocal.report.runs import FinishedRun, read_origin
+from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.hydra_records import read_hydra_yaml
 from fedlocal.utils.run_layout import ORIGIN
 from fedlocal.utils.systems import format_command
@@ -49,7 +50,7 @@ def _list_goal_overrides(report: Report, run: FinishedRun) -> list[str]:
 def _list_overrides(run: FinishedRun) -> list[str]:
     """Return the overrides that started a run, with the clock of the report in place of its own."""
     # The run's summary also has overrides that the report has added.
-    given = drop_per_strategy_overrides(read_origin(run.folder)["overrides"])
+    given = drop_per_strategy_overrides(read_stored("origin", run.folder / ORIGIN)["overrides"])
     kept = [one for one in given if _get_root_key(one) not in (*_JOB_KEYS, "clock")]
     clock = [one for one in run.summary["overrides"] if _get_root_key(one) == "clock"]
     option = run.summary.get("choices", {}).get("clock")

@@ -4,6 +4,7 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
+from fedlocal.migrations import read_stored
 from fedlocal.migrations.results import list_unfinished_rules
 from fedlocal.report.overrides import UNFINISHED, add_setting, is_unfinished
 from fedlocal.report.runs import (
@@ -13,7 +14,6 @@ from fedlocal.report.runs import (
     find_folders_containing,
     note_unfinished_runs,
     parse_metrics_csv,
-    read_origin,
     read_run,
     read_runs,
 )
@@ -87,7 +87,7 @@ def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
 
     They are read from the files that the run wrote at its start.
     """
-    origin = read_origin(folder)
+    origin = read_stored("origin", folder / ORIGIN)
     config = origin["config"]
     overrides = [*map(str, origin["overrides"])]
     folds, fold, site = (config["dataset"].get(key) for key in ("folds", "fold", "held_out"))

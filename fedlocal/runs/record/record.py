@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
-from typing import Any
 
 from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.checksums import digest_json
 from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import RECORD
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
@@ -58,7 +58,7 @@ class RunRecord:
 def save_record(folder: Path, record: RunRecord) -> None:
     """Write a run's record to a folder as JSON; owner-only if the run is differentially private."""
     content = {"format": FORMAT} | vars(record)
-    text = json.dumps(content | {_CHECKSUM: _compute_record_checksum(content)}, indent=1)
+    text = json.dumps(content | {_CHECKSUM: digest_json(content)[:16]}, indent=1)
     write_atomically(folder / RECORD, text + "\n", OWNER_ONLY_MODE if record.is_private else None)
 
 
@@ -77,7 +77,7 @@ def load_record(folder: Path) -> RunRecord | None:
         stored = json.loads(path.read_bytes())
         checksum = stored.pop(_CHECKSUM)
         content = upgrade("record", stored, path)
-        if checksum != _compute_record_checksum(stored):
+        if checksum != digest_json(stored)[:16]:
             raise ValueError("its checksum is wrong")
         return RunRecord(**content)
 
@@ -85,8 +85,3 @@ def load_record(folder: Path) -> RunRecord | None:
 def digest_text(text: str) -> str:
     """Return the first 16 hexadecimal digits of a text's SHA-256 digest."""
     return sha256(text.encode(errors="backslashreplace")).hexdigest()[:16]
-
-
-def _compute_record_checksum(content: dict[str, Any]) -> str:
-    """Return the checksum of a record file's content, regardless of the order of its keys."""
-    return digest_text(json.dumps(content, sort_keys=True))

@@ -4,11 +4,11 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedlocal.migrations import FORMAT, upgrade
+from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.checksums import verify_checksum
-from fedlocal.utils.reading import read_json, wrap_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import CLIENT_NAMES
 
 
@@ -32,7 +32,7 @@ def read_client_names(folder: Path, expected_count: int) -> list[str] | None:
         return None
     verify_checksum(path)
     with wrap_parse_errors(path, "the names of a run's clients"):
-        names = upgrade("client_names", read_json(path), path)["names"]
+        names = read_stored("client_names", path)["names"]
         if not isinstance(names, list) or [*map(type, names)] != [str] * expected_count:
             raise ValueError(f"it does not list {expected_count} names")
         return names

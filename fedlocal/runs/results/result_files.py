@@ -13,6 +13,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
+from fedlocal.migrations import read_stored
 from fedlocal.migrations.results import verify_summary
 from fedlocal.rounds.metrics import EPSILON, Row
 from fedlocal.runs.results.model_privacy import Guarantee, write_dp_guarantee
@@ -20,7 +21,7 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.checksums import write_checksums
 from fedlocal.utils.escaping import escape_csv_cell
-from fedlocal.utils.reading import read_json, wrap_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import (
     CHECKSUMS,
     CLIENT_SCORES,
@@ -103,7 +104,7 @@ def read_divergence_reason(folder: Path) -> str:
         return ""
     verify_summary(path)
     with wrap_parse_errors(path, "the summary of a run"):
-        return read_json(path).get("divergence", "")
+        return read_stored("summary", path).get("divergence", "")
 
 
 def find_latest_metric_value(history: Sequence[Row], key: str) -> Any:

@@ -8,14 +8,14 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.migrations import FORMAT, upgrade
+from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.runs.results.adapter_only import should_save_adapter_only
 from fedlocal.runs.results.model_privacy import Guarantee
 from fedlocal.runs.results.pretrained import save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import write_checksums
-from fedlocal.utils.reading import read_json, wrap_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import ADAPTER, MODEL, SITE_MODEL
 
 
@@ -95,4 +95,4 @@ def read_site_model_info(folder: Path) -> SiteModelInfo | None:
     if not path.is_file():
         return None
     with wrap_parse_errors(path, "the description of a site's model"):
-        return SiteModelInfo(**upgrade("site_model", read_json(path), path))
+        return SiteModelInfo(**read_stored("site_model", path))
