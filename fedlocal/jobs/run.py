@@ -35,7 +35,7 @@ from fedlocal.runs.rank_start import (
 )
 from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.result_files import read_divergence_reason
+from fedlocal.runs.results.result_files import read_divergence_reason, refuse_other_files
 from fedlocal.runs.scoring_record import attach_scoring_record, update_scoring_record
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runtime.distributed import has_multiple_ranks
@@ -54,7 +54,9 @@ from fedlocal.utils.run_layout import (
     CHECKSUMS,
     ERROR,
     METRICS_CSV,
+    ORIGIN,
     PUBLIC_TEMPLATE,
+    RUN_FILES,
     SUMMARY,
     UPDATE_PREFIX,
 )
@@ -148,6 +150,8 @@ def _run_locked_job(
     metadata = metadata | {"used": fill_step_counts(metadata["used"], job.simulation)}
     auto_set_thread_count(job.simulation)
     with forward_setup_errors_to_ranks(job.simulation):
+        if not (folder / ORIGIN).exists():
+            refuse_other_files(folder, RUN_FILES)
         run, record = start_or_resume_job(folder, job, origin, metadata["used"])
     if has_multiple_ranks(job.simulation):
         broadcast_run_start(run, job.callbacks, result_on_all_ranks=False)

@@ -83,6 +83,7 @@ def main(arguments: list[str] | None = None) -> None:
     )
     from fedlocal.report.analysis.series import is_evaluation_metric
     from fedlocal.report.figures.sweep_plots import draw_paper_figure
+    from fedlocal.report.folder import record_requested_file
     from fedlocal.report.report import ReportOptions, build_report
     from fedlocal.report.selection.groups import filter_runs
     from fedlocal.report.selection.unfinished import read_all_runs
@@ -93,6 +94,7 @@ def main(arguments: list[str] | None = None) -> None:
         show_winner_command,
     )
     from fedlocal.report.tabular.for_paper import build_paper_tables
+    from fedlocal.report.tabular.paper_table import check_table_suffix
     from fedlocal.report.write import (
         list_outdated_comparison_notes,
         use_owner_only_files_if_private,
@@ -150,8 +152,11 @@ def main(arguments: list[str] | None = None) -> None:
         )
         table = options.table and _resolve_output_path(options.out, options.table)
         with use_owner_only_files_if_private(report, out_dir):
-            write_report(report, out_dir, options.html)
-            paper.write(out_dir, table)
+            write_report(report, out_dir, options.html, paper)
+            if table:
+                check_table_suffix(table)
+                paper.results.write(table)
+                record_requested_file(out_dir, table)
             _print_notes([f"warning of {line}" for line in report.warnings])
             _print_notes(list_outdated_comparison_notes(report, out_dir))
             if options.figure is not None:
@@ -162,6 +167,7 @@ def main(arguments: list[str] | None = None) -> None:
                 _print_notes(
                     draw_paper_figure(report.displayed_groups, figure, options.y, options.x, design)
                 )
+                record_requested_file(out_dir, figure)
     except (ValueError, OSError) as error:
         _print_notes([str(error)])
         sys.exit(2)

@@ -2,6 +2,8 @@
 
 import re
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -10,7 +12,10 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.search import tolerate_failed_last_grid_trial
 from fedlocal.migrations import FORMAT
+from fedlocal.report.folder import check_sweep_folder
 from fedlocal.utils.busy_files import delete_file
+from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_layout import FAILED, SUMMARY, SWEEP
 from fedlocal.utils.secret_files import SUBMITIT, protect_seed_files, uses_differential_privacy
 
@@ -34,7 +39,9 @@ class SweepReport(Callback):
         assert format == FORMAT, "conf/config.yaml names another format than fedlocal.migrations"
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
-        """Remember the folder, and delete the list of failures of an earlier start."""
+        """Check and remember the folder, and delete the list of failures of an earlier start."""
+        with _exit_if_refused():
+            check_sweep_folder(Path(config.hydra.sweep.dir))
         SweepReport.folder = Path(config.hydra.sweep.dir)
         SweepReport.needs_failure_list = "submitit_folder" in config.hydra.launcher
         delete_file(SweepReport.folder / FAILED)
@@ -53,7 +60,6 @@ class SweepReport(Callback):
             use_owner_only_files_if_private,
             write_report,
         )
-        from fedlocal.utils.escaping import escape_control_characters
 
         folder = Path(config.hydra.sweep.dir)
         if any(folder.rglob(SUMMARY)):
@@ -65,8 +71,18 @@ class SweepReport(Callback):
             show_failed_jobs(folder / FAILED)
             SweepReport.needs_failure_list = False
             show_winner_command(report)
-            with use_owner_only_files_if_private(report, folder):
+            with _exit_if_refused(), use_owner_only_files_if_private(report, folder):
                 write_report(report, folder)
+
+
+@contextmanager
+def _exit_if_refused() -> Iterator[None]:
+    """End the command at a refused file; Hydra would turn the exception into a warning."""
+    try:
+        yield
+    except FileRefused as error:
+        print(escape_control_characters(f"fedlocal: {error}"), file=sys.stderr)
+        sys.exit(2)
 
 
 def _has_private_jobs(config: DictConfig) -> bool:

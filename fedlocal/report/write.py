@@ -17,9 +17,12 @@ from fedlocal.report.figures.sweep_plots import (
     add_client_panels,
     build_classifier_plot,
 )
+from fedlocal.report.folder import find_report_files, replace_report_files
 from fedlocal.report.report import Report
 from fedlocal.report.selection.stored_warnings import is_private_run
 from fedlocal.report.tabular.client_table import write_client_table
+from fedlocal.report.tabular.comparison import write_comparison
+from fedlocal.report.tabular.for_paper import PaperTables
 from fedlocal.report.tabular.published import write_published_comparison
 from fedlocal.report.tabular.ranked_tables import rank_group_table, rank_target_table
 from fedlocal.report.tabular.tables import (
@@ -30,24 +33,9 @@ from fedlocal.report.tabular.tables import (
     mark_grown_losses,
     write_table,
 )
-from fedlocal.utils.busy_files import delete_file
-from fedlocal.utils.checksums import update_checksums
 from fedlocal.utils.escaping import escape_markdown
 from fedlocal.utils.run_layout import CURVES, SUMMARY
 from fedlocal.utils.secret_files import protect_seed_files, use_owner_only_umask
-
-TABLE_FORMATS = ("csv", "md", "tex")
-TABLE_FILES = {f"{name}.{kind}" for name in ("summary", "groups") for kind in TABLE_FORMATS}
-WARNING_LIST = "warnings.md"
-OPTIONAL_FILES = {
-    WARNING_LIST,
-    "clients.png",
-    "heat.png",
-    TARGET_FIGURE,
-    *(f"{name}.png" for name in CLASSIFIER_CURVES),
-    *(f"{name}.{kind}" for name in ("target", "published", "by_client") for kind in TABLE_FORMATS),
-}
-FILES = TABLE_FILES | OPTIONAL_FILES | {CURVES, "report.html"}
 
 
 def use_owner_only_files_if_private(
@@ -60,25 +48,32 @@ def use_owner_only_files_if_private(
     if not any(map(is_private_run, report.runs)):
         return nullcontext()
     output_folder.mkdir(parents=True, exist_ok=True)
-    # Files that are written again keep their modes.
-    protect_seed_files(output_folder, FILES | {f"comparison.{kind}" for kind in TABLE_FORMATS})
+    protect_seed_files(output_folder, find_report_files(output_folder))
     return use_owner_only_umask()
 
 
-def write_report(report: Report, output_folder: Path, html: bool = False) -> None:
+def write_report(
+    report: Report, output_folder: Path, html: bool = False, paper: PaperTables | None = None
+) -> None:
     """Write a report's tables (each as .csv, .md and .tex) and figures into `output_folder`.
 
     Every report has the tables `summary` (a row per run) and `groups` (means over seeds), and
     curves.png. Where the runs have the data, it also has the tables `target` (cost of reaching the
     target accuracy) and `published`, clients.png (per-client results), heat.png (two swept keys)
     and warnings.md. Stored predictions add the table `by_client`, roc.png and calibration.png.
-    A stated target makes target.md a ranking, and adds target.png. Optional files of an earlier
-    report are deleted first. With `html`, report.html is written too.
+    A stated target makes target.md a ranking, and adds target.png. With `html`, report.html is
+    written too, and with `paper` its comparison.
+
+    Raises:
+        FileRefused: A file that no report has written is in the way; nothing is written.
     """
-    output_folder.mkdir(parents=True, exist_ok=True)
-    for name in OPTIONAL_FILES:
-        # Remove the optional files of an earlier report in this folder.
-        delete_file(output_folder / name)
+    with replace_report_files(output_folder) as draft:
+        _write_files(report, draft, html)
+        if paper is not None and paper.comparison is not None:
+            write_comparison(paper.differences, paper.comparison_keys, paper.comparison, draft)
+
+
+def _write_files(report: Report, output_folder: Path, html: bool) -> None:
     names = report.figure_options.names
     runs = apply_display_names(report.run_table, names).map(format_cell)
     runs = mark_grown_losses(runs, report.runs)
@@ -105,7 +100,7 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
         _write_ranking(report, output_folder)
     if report.warnings:
         items = "".join(f"- {escape_markdown(line)}\n" for line in report.warnings)
-        (output_folder / WARNING_LIST).write_text(items, encoding="utf-8", newline="")
+        (output_folder / "warnings.md").write_text(items, encoding="utf-8", newline="")
     if report.published_comparisons:
         write_published_comparison(report.published_comparisons, names, output_folder)
     draw_training_curves(report.displayed_groups, output_folder / CURVES, report.figure_options)
@@ -132,8 +127,6 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
         from fedlocal.report.webpage.page import write_html_report
 
         write_html_report(report, output_folder / "report.html")
-    # The folder of a run has checksums, also of the curves that the run drew.
-    update_checksums(output_folder, FILES)
 
 
 def _write_ranking(report: Report, output_folder: Path) -> None:

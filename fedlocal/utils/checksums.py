@@ -24,7 +24,7 @@ def write_checksums(folder: Path, pending_files: Mapping[str, bytes]) -> None:
     paths += folder.glob(f"{CLIENT_MODELS}*/*")
     names = {path.relative_to(folder).as_posix() for path in paths if path.is_file()}
     names -= {*pending_files, CHECKSUMS, EVENTS, WARNINGS}
-    digests = {name: _hash_file(folder / name) for name in names}
+    digests = {name: hash_file(folder / name) for name in names}
     digests |= {
         name: hashlib.sha256(content).hexdigest() for name, content in pending_files.items()
     }
@@ -42,7 +42,7 @@ def update_checksums(folder: Path, file_names: Collection[str]) -> None:
         return
     lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
     renewed = [
-        f"{_hash_file(folder / name)}  {name}\n"
+        f"{hash_file(folder / name)}  {name}\n"
         if (name := line[66:].rstrip("\n")) in file_names
         else line
         for line in lines
@@ -66,7 +66,7 @@ def verify_checksum(path: Path, *other_digests: str) -> None:
         line[66:]: line[:64]
         for line in sums.read_text(encoding="utf-8", errors="replace").splitlines()
     }
-    if not path.is_file() or known.get(path.name) not in (_hash_file(path), *other_digests):
+    if not path.is_file() or known.get(path.name) not in (hash_file(path), *other_digests):
         raise FileRefused(
             f"{path} has changed since its run wrote it (see `sha256sum -c {CHECKSUMS}`); restore"
             f" it, or remove {CHECKSUMS} to use it anyway"
@@ -78,7 +78,7 @@ def digest_json(content: Mapping[str, Any]) -> str:
     return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()
 
 
-def _hash_file(path: Path) -> str:
+def hash_file(path: Path) -> str:
     """Return the SHA-256 digest of a file's contents, in hexadecimal."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

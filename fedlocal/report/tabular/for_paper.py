@@ -1,7 +1,6 @@
 """Write a report's tables for a paper: the results, and optionally their differences."""
 
 from collections.abc import Sequence
-from pathlib import Path
 from typing import NamedTuple
 
 from fedlocal.report.analysis.by_client import (
@@ -21,9 +20,8 @@ from fedlocal.report.tabular.comparison import (
     Comparison,
     build_comparison_table,
     compare_methods,
-    write_comparison,
 )
-from fedlocal.report.tabular.paper_table import PaperTable, build_sweep_table, check_table_suffix
+from fedlocal.report.tabular.paper_table import PaperTable, build_sweep_table
 from fedlocal.report.tabular.published import find_published_metrics
 
 COSTS = ("uplink_bytes", "downlink_bytes", "sim_seconds")
@@ -43,14 +41,6 @@ class PaperTables(NamedTuple):
     comparison_keys: ComparisonKeys
     differences: Sequence[Comparison] = ()
     comparison: PaperTable | None = None
-
-    def write(self, into: Path, table: Path | None) -> None:
-        """Write the comparison into a folder, and the results into a file if one is given."""
-        if table is not None:
-            check_table_suffix(table)
-            self.results.write(table)
-        if self.comparison is not None:
-            write_comparison(self.differences, self.comparison_keys, self.comparison, into)
 
 
 def build_paper_tables(

@@ -3,7 +3,7 @@
 import csv
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from io import StringIO
 from math import isfinite
 from pathlib import Path
@@ -21,7 +21,7 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.checksums import write_checksums
 from fedlocal.utils.escaping import escape_csv_cell
-from fedlocal.utils.reading import wrap_parse_errors
+from fedlocal.utils.reading import FileRefused, wrap_parse_errors
 from fedlocal.utils.run_layout import (
     CHECKSUMS,
     CLIENT_SCORES,
@@ -51,6 +51,15 @@ def refuse_cli_run_folder(folder: Path) -> None:
     """Raise ValueError if a folder holds a CLI run, which the Python API must not overwrite."""
     if (folder / ORIGIN).exists():
         raise ValueError(f"{folder} holds a run of the command fedlocal; give another folder")
+
+
+def refuse_other_files(folder: Path, names: Iterable[str]) -> None:
+    """Raise FileRefused if a folder that holds no run has files of these names, which a run has."""
+    if others := [name for name in names if (folder / name).exists()]:
+        raise FileRefused(
+            f"{folder} holds no run, and the run would replace {', '.join(others)} in it; give"
+            " another folder"
+        )
 
 
 def sanitize_and_flag_divergence(summary: dict[str, Any]) -> dict[str, Any]:

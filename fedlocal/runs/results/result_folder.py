@@ -14,6 +14,7 @@ from fedlocal.runs.results.result_files import (
     OPTIONAL_FILES,
     format_csv,
     refuse_cli_run_folder,
+    refuse_other_files,
     sanitize_and_flag_divergence,
     write_checksums_and_summary,
 )
@@ -21,11 +22,13 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file, delete_folder
 from fedlocal.utils.run_layout import (
     ADAPTER,
+    CHECKPOINT,
     CLIENT_MODELS,
     CLIENT_SCORES,
     LEDGER,
     METRICS_CSV,
     MODEL,
+    RECORD,
     SUMMARY,
     insert_before_extension,
 )
@@ -38,9 +41,11 @@ def prepare_result_folder(folder: Path, model: nn.Module) -> None:
     models. `model` is the model to be saved, and only affects which old adapters are deleted.
 
     Raises:
-        ValueError: The folder holds a run of the `fedlocal` command.
+        ValueError: The folder holds a run of the `fedlocal` command, or other files of its names.
     """
     refuse_cli_run_folder(folder)
+    if not any((folder / name).exists() for name in (LEDGER, CHECKPOINT)):
+        refuse_other_files(folder, (METRICS_CSV, CLIENT_SCORES, RECORD, SUMMARY))
     folder.mkdir(parents=True, exist_ok=True)
     # Next to a whole model, an adapter is the user's own export.
     had_model = (folder / MODEL).exists() or (folder / CLIENT_MODELS).exists()
