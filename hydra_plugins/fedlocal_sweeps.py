@@ -171,6 +171,7 @@ class GridSweeper(BasicSweeper):
 
     def split_arguments(self, overrides: Any, max_batch_size: int | None) -> Any:  # pyright: ignore
         """Expand a sweep into job batches: add baselines, drop duplicates and assign folders."""
+        from fedlocal.cli.shared_hold_out import share_hold_out
         from fedlocal.cli.sweep_jobs import assign_job_folders
         from fedlocal.cli.sweep_keys import SweepOverrideRouter
         from fedlocal.cli.sweep_ranges import round_ranges
@@ -178,7 +179,9 @@ class GridSweeper(BasicSweeper):
         from fedlocal.config.arguments import drop_target_from_builtin_jobs
         from fedlocal.config.early_warnings import COMMAND_WARNINGS
         from fedlocal.config.per_strategy import drop_other_strategies_overrides
+        from fedlocal.config.stored_conf import shares_hold_out
         from fedlocal.utils.escaping import escape_control_characters
+        from fedlocal.utils.run_layout import STORED_CONF
         from fedlocal.utils.run_warnings import LOG_CATEGORY
 
         assert self.config is not None
@@ -197,6 +200,8 @@ class GridSweeper(BasicSweeper):
 
             jobs = [[x for x in job if x.lower() != BASELINES_OVERRIDE] for job in jobs]
             jobs, notes = add_baselines(jobs, self.config, self._try_compose_job)
+        elif shares_hold_out(Path(self.config.hydra.sweep.dir, STORED_CONF)):
+            jobs = share_hold_out(jobs, self._try_compose_job)
         jobs, unused = drop_other_strategies_overrides(jobs)
         COMMAND_WARNINGS.extend(dict.fromkeys(unused, LOG_CATEGORY))
         lines = list[str]()

@@ -20,18 +20,23 @@ def split_evenly(total: int | IntArray, parts: int) -> IntArray:
     return total // parts + (np.arange(parts) < total % parts).astype(np.int64)
 
 
-def split_proportionally(totals: ArrayLike, shares: NDArray[np.float64]) -> IntArray:
+def split_proportionally(
+    totals: ArrayLike, shares: NDArray[np.float64], shifts: ArrayLike = 0.0
+) -> IntArray:
     """Split each total by the shares along the last axis, cutting at their cumulative sum.
 
     The results [..., K] are integers that are about proportional to `shares` [..., K], and that sum
-    exactly to `totals` [...]. The shares do not need to sum to 1.
+    exactly to `totals` [...]. The shares do not need to sum to 1. `shifts` [...], each in
+    (-0.5, 0.5), move the cuts before they are rounded.
 
     >>> split_proportionally(10, np.array([0.25, 0.5, 0.25])).tolist()
     [2, 6, 2]
     """
     cumulative_shares = np.cumsum(shares, axis=-1)
-    cuts = np.rint(cumulative_shares / cumulative_shares[..., -1:] * np.asarray(totals)[..., None])
-    return np.diff(cuts, axis=-1, prepend=0).astype(np.int64)
+    cuts = cumulative_shares / cumulative_shares[..., -1:] * np.asarray(totals)[..., None]
+    return np.diff(np.rint(cuts + np.asarray(shifts)[..., None]), axis=-1, prepend=0).astype(
+        np.int64
+    )
 
 
 def split_evenly_with_caps(caps: IntArray, total: int) -> IntArray:

@@ -35,7 +35,7 @@ def classes_per_client(
         seed: Random seed. The same seed gives the same split.
         classes: Number of classes of each client; more than there are means all.
         min_size: Minimum size of a client, capped at n // num_clients. Smaller clients receive
-            random examples of the largest, if need be of other classes; 1 keeps the classes exact.
+            examples of the largest, if need be of other classes; 1 keeps the classes exact.
 
     Returns:
         The partition; disjoint and covering 0..n-1.
@@ -59,9 +59,8 @@ def classes_per_client(
     for label, size in enumerate(class_sizes):
         holders = rng.permutation(np.flatnonzero(assignment[label]))
         counts[label, holders] = split_evenly(int(size), len(holders))
-    partition = enforce_min_size(
-        assign_by_class_counts(codes, counts, rng), num_clients, min_size, rng
-    )
+    owners = assign_by_class_counts(codes, counts, rng)
+    partition = enforce_min_size(owners, num_clients, min_size, rng, codes)
     class_counts = np.count_nonzero(label_histogram(partition, codes), axis=1)
     if (class_counts != classes).any():
         log.warning(

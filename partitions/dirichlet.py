@@ -16,7 +16,7 @@ from ._apportion import draw_dirichlet_shares, split_proportionally
 from ._counting import encode_and_count_classes
 from ._grouping import assign_by_class_counts
 from ._repair import enforce_min_size
-from ._validation import check_alpha, check_arguments
+from ._validation import check_alpha, check_arguments, check_at_least
 from .partition import IntArray, Partition
 
 
@@ -36,7 +36,7 @@ def dirichlet(
         seed: Random seed. The same seed gives the same split.
         alpha: Concentration over clients, positive. Small means skewed.
         min_size: Minimum size of a client, capped at n // num_clients. Smaller clients receive
-            random examples of the largest.
+            examples of the largest, of as few classes as possible.
         self_balancing: Whether a client that holds at least n / num_clients examples is left out of
             the remaining classes. Sizes then vary less, and clients hold fewer classes.
 
@@ -56,21 +56,34 @@ def dirichlet(
     """
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
+    check_at_least("min_size", min_size, 0)
     codes, class_sizes = encode_and_count_classes(column)
-    draw_counts = _draw_self_balanced_counts if self_balancing else _draw_class_counts
-    counts = draw_counts(class_sizes, np.full(num_clients, float(alpha)), rng)
+    alphas = np.full(num_clients, float(alpha))
+    if self_balancing:
+        counts = _draw_self_balanced_counts(class_sizes, alphas, rng)
+    else:
+        counts = _draw_class_counts(class_sizes, alphas, min_size, rng)
     # Examples are shuffled within a class, since files are often sorted within a class.
-    return enforce_min_size(assign_by_class_counts(codes, counts, rng), num_clients, min_size, rng)
+    owners = assign_by_class_counts(codes, counts, rng)
+    return enforce_min_size(owners, num_clients, min_size, rng, codes)
 
 
 def _draw_class_counts(
-    class_sizes: IntArray, alphas: NDArray[np.float64], rng: np.random.Generator
+    class_sizes: IntArray, alphas: NDArray[np.float64], min_size: int, rng: np.random.Generator
 ) -> IntArray:
     """Draw the number of examples of each class at each client, [C, K].
 
     Each of the `class_sizes` [C] is split in Dirichlet shares with concentrations `alphas` [K].
     """
-    return split_proportionally(class_sizes, draw_dirichlet_shares(rng, alphas, len(class_sizes)))
+    shares = draw_dirichlet_shares(rng, alphas, len(class_sizes))
+    counts = split_proportionally(class_sizes, shares)
+    is_scarce = class_sizes < len(alphas)
+    if is_scarce.any() and counts.sum(0).min() < min(min_size, class_sizes.sum() // len(alphas)):
+        # Nearly equal shares round all scarce classes to the same few clients, and the others would
+        # be filled with one class each.
+        shifts = is_scarce * rng.uniform(-0.499, 0.499, len(class_sizes))
+        return split_proportionally(class_sizes, shares, shifts)
+    return counts
 
 
 def _draw_self_balanced_counts(
@@ -89,6 +102,6 @@ def _draw_self_balanced_counts(
         # A renormalized part of a Dirichlet vector is again a Dirichlet vector. Drawing that part
         # directly avoids 0 / 0 when a tiny alpha gives the whole class to a full client.
         has_room = client_sizes < mean_size
-        row[has_room] = _draw_class_counts(class_sizes[[code]], alphas[has_room], rng)[0]
+        row[has_room] = _draw_class_counts(class_sizes[[code]], alphas[has_room], 0, rng)[0]
         client_sizes += row
     return counts

@@ -54,19 +54,34 @@ def dirichlet_prior(
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
     codes, remaining = encode_and_count_classes(column)
-    priors = draw_dirichlet_shares(rng, float(alpha) * (remaining / len(codes)), num_clients)
+    alphas = float(alpha) * (remaining / len(codes))
+    priors = draw_dirichlet_shares(rng, alphas, num_clients)
+    log_priors = _compute_log_shares(priors, alphas, np.random.default_rng([seed, 2]))
     counts = np.empty((len(remaining), num_clients), dtype=np.int64)
     draw = _draw_example_weighted_counts if per_example else _draw_class_weighted_counts
     for client, size in enumerate(split_evenly(len(codes), num_clients)):
-        counts[:, client] = draw(int(size), priors[client], remaining, rng)
+        counts[:, client] = draw(int(size), log_priors[client], remaining, rng)
         remaining = remaining - counts[:, client]
     return enforce_min_size(assign_by_class_counts(codes, counts, rng), num_clients, min_size, rng)
 
 
+def _compute_log_shares(
+    shares: NDArray[np.float64], alphas: NDArray[np.float64], rng: np.random.Generator
+) -> NDArray[np.float64]:
+    """Return the logarithms of Dirichlet shares [K, C], and draw those that have underflowed to 0.
+
+    They decide once a client's main classes run out; as equal zeros, they would give it a mixture.
+    Far below 0, a log share is distributed as minus an exponential variable with its alpha as rate.
+    """
+    depths = rng.standard_exponential(shares.shape) / np.maximum(alphas, 1e-100)
+    smallest = np.finfo(np.float64).smallest_subnormal
+    return np.log(np.maximum(shares, smallest)) - np.where(shares == 0, depths, 0)
+
+
 def _draw_class_weighted_counts(
-    size: int, prior: NDArray[np.float64], remaining_counts: IntArray, rng: np.random.Generator
+    size: int, log_prior: NDArray[np.float64], remaining_counts: IntArray, rng: np.random.Generator
 ) -> IntArray:
-    """Draw the class counts [C] of one client with `size` examples from its class `prior` [C].
+    """Draw the class counts [C] of one client with `size` examples from its `log_prior` [C].
 
     No count exceeds `remaining_counts` [C], the number of unassigned examples of each class.
     """
@@ -74,25 +89,23 @@ def _draw_class_weighted_counts(
     # of drawing one example at a time, with at most one iteration per exhausted class.
     counts = np.zeros_like(remaining_counts)
     while (open_draws := size - counts.sum()) > 0:
-        class_weights = np.where(counts < remaining_counts, prior, 0.0)
-        if class_weights.sum() == 0:  # The prior has mass only on exhausted classes: use the rest.
-            class_weights = (remaining_counts - counts).astype(np.float64)
+        log_weights = np.where(counts < remaining_counts, log_prior, -np.inf)
+        class_weights = np.exp(log_weights - log_weights.max())
         drawn = rng.multinomial(open_draws, class_weights / class_weights.sum())
         counts = np.minimum(counts + drawn, remaining_counts)
     return counts
 
 
 def _draw_example_weighted_counts(
-    size: int, prior: NDArray[np.float64], remaining_counts: IntArray, rng: np.random.Generator
+    size: int, log_prior: NDArray[np.float64], remaining_counts: IntArray, rng: np.random.Generator
 ) -> IntArray:
     """Draw `size` unassigned examples for one client, and return their class counts [C].
 
-    Each example is weighted by the `prior` [C] of its class. `remaining_counts` [C] is the number
-    of unassigned examples of each class.
+    Each example is weighted by its class's prior, given as `log_prior` [C]. `remaining_counts` [C]
+    is the number of unassigned examples of each class.
     """
     # The largest log-weights plus Gumbel noise are a weighted sample without replacement.
     classes = np.repeat(np.arange(len(remaining_counts)), remaining_counts)
-    log_prior = np.log(np.maximum(prior, np.finfo(np.float64).tiny))
     keys = log_prior[classes] + rng.gumbel(size=len(classes))
     return np.bincount(
         classes[np.argpartition(keys, -size)[-size:]], minlength=len(remaining_counts)

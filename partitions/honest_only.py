@@ -58,4 +58,5 @@ def honest_only(
     size = min(copies, len(column))
     copied = [np.sort(rng.choice(len(column), size, replace=False)) for _ in range(dishonest)]
     partition = Partition.from_chunks([*honest.chunks, *([indices] for indices in copied)])
+    partition.num_filled = honest.num_filled
     return set_redundancy(partition, get_redundancy(honest))

@@ -26,7 +26,7 @@ def niid_bench(
         seed: Seed of NumPy's legacy generator, modulo 2^32.
         alpha: Concentration over clients, positive. Small means skewed.
         min_size: Minimum size of a client, capped at n // num_clients. Smaller clients receive
-            random examples of the largest, whereas NIID-Bench draws a new split.
+            examples of few classes from the largest, whereas NIID-Bench draws a new split.
 
     Returns:
         The partition; disjoint and covering 0..n-1.
@@ -59,4 +59,4 @@ def niid_bench(
         counts = np.diff(cuts, prepend=0, append=len(members))
         owners[members] = clients.repeat(counts)
         client_sizes += counts
-    return enforce_min_size(owners, num_clients, min_size, rng)
+    return enforce_min_size(owners, num_clients, min_size, rng, codes)

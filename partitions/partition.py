@@ -25,12 +25,14 @@ class Partition(tuple[IntArray, ...]):
         chunks: For each client, its indices divided into disjoint arrays (chunks). Each mini-batch
             is drawn from all chunks in proportion to their sizes. A client usually has one chunk;
             with `partitions.redundant`, copies of other clients' data are further chunks.
+        num_filled: Number of clients that the scheme has filled up to its `min_size`.
 
     >>> Partition([[0, 2], [1, 3, 4]])
     Partition(2 clients, sizes 2 to 3)
     """
 
     chunks: tuple[tuple[IntArray, ...], ...]
+    num_filled: int = 0
 
     def __new__(
         cls,

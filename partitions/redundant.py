@@ -97,6 +97,8 @@ def redundant(
     partition = Partition.from_chunks(
         _merge_small_last_chunk(groups, total, num_clients) for groups in balanced_chunks
     )
+    # A user's base may return a list.
+    partition.num_filled = getattr(base_partition, "num_filled", 0)
     return set_redundancy(partition, mu)
 
 

@@ -51,6 +51,7 @@ class GradientAtStart(Correction):
 
     weight_decay: float = 0.0
     batched_fields: ClassVar[tuple[str, ...]] = ("weight_decay",)
+    reads_gradient: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         """Raise ValueError if weight_decay is negative."""

@@ -21,7 +21,7 @@ Differences from the authors' code:
 """
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from torch import Tensor
 
@@ -55,6 +55,8 @@ class GloballySharpnessAware(SharpnessAware):
     A local step follows the gradient at x + e, with e = rho (last - start) / |last - start|. start
     and last are the global models that the client received in this round and in its previous round.
     """
+
+    reads_gradient: ClassVar[bool] = False
 
     @property
     def requires(self) -> frozenset[Guarantee]:

@@ -58,6 +58,7 @@ class NearbyModel(Companion):
     lr: float | None = None
     weight_decay: float = 0.0
     batched_fields: ClassVar[tuple[str, ...]] = ("pull", "lr")
+    reads_gradient: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         """Raise ValueError for a number outside its range, and steps that cannot converge."""

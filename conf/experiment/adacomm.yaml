@@ -9,6 +9,7 @@ defaults:
 
 K: 8
 steps: ${mul:${H},${ceil_div:4000,${add:4,${H}}}}
+batch_order: round
 lr: 0.2
 model: {l2: 0.01}
 partition: {alpha: 0.3}

@@ -8,6 +8,7 @@ defaults:
 
 K: 16
 steps: 2000
+batch_order: round
 goal: {metric: train_loss, target: 0.1}
 evaluate: {every: "${ceil_div:16,${H}}"}
 checkpoint: {every: 100000}

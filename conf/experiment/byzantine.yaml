@@ -12,6 +12,7 @@ K: 25
 H: 1
 lr: 0.2
 steps: 200
+batch_order: round
 model: {hidden: [32]}
 mixing: {f: 5}
 attack: {share: 0.2}

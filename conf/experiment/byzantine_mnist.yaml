@@ -16,6 +16,7 @@ K: 25
 H: 1
 lr: 0.01
 batch_size: 32
+batch_order: round
 steps: 600
 partition: {dishonest: 5, copies: 1}
 mixing: {f: 5}

@@ -9,6 +9,7 @@ defaults:
   - override /hydra/launcher: stacked
 
 batch_size: 1
+batch_order: round
 H: 8
 steps: 3200
 per_strategy:

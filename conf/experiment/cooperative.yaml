@@ -8,6 +8,7 @@ defaults:
 
 K: 16
 steps: 1000
+batch_order: round
 diagnostics: [consensus_distance]
 hydra:
   sweeper:

@@ -9,6 +9,7 @@ defaults:
 
 K: 4
 batch_size: 8
+batch_order: round
 steps: 1000
 clip_norm: 1
 rate: {steps: 50}

@@ -6,6 +6,7 @@ K: 8
 H: 5
 lr: 0.1
 steps: 2000
+batch_order: round
 hydra:
   sweeper:
     params:

@@ -11,6 +11,7 @@ defaults:
 participation: 0.3
 H: 10
 batch_size: 10
+batch_order: round
 rounds: 40
 privacy: {clip: 0.5, delta: 1.0e-3}
 evaluate: {every: 10}

@@ -10,6 +10,7 @@ defaults:
 K: 8
 H: 10
 steps: 1000
+batch_order: round
 diagnostics: [consensus_distance]
 hydra:
   sweeper:

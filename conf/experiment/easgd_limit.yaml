@@ -9,6 +9,7 @@ defaults:
 K: 8
 H: 10
 steps: 400
+batch_order: round
 evaluate: {every: "${rounds}"}
 checkpoint: {every: 100000}
 hydra:

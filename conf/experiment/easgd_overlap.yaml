@@ -10,6 +10,7 @@ defaults:
 K: 8
 H: 1
 steps: 120
+batch_order: round
 clock: {seconds_per_step: 0.08, bandwidth_bytes: .inf}
 goal: {metric: train_loss, target: 0.1}
 evaluate: {every: 2, batch_size: 2000}

@@ -12,6 +12,7 @@ H: 5
 # Momentum scales a step by 1 / (1 - momentum), and this learning rate compensates for that.
 lr: ${mul:0.1,${add:1,${mul:-1,${strategy.momentum}}}}
 steps: 2000
+batch_order: round
 downlink: {error_feedback: "${uplink.error_feedback}"}
 checkpoint: {every: 100000}
 hydra:

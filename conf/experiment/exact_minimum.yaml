@@ -9,7 +9,9 @@ K: 8
 H: 10
 lr: 0.05
 steps: 6000
+stop_at_steps: false   # Scaffnew takes as many rounds as the others
 batch_size: 0
+batch_order: round
 dtype: float64
 checkpoint: {every: "${rounds}"}
 extensions:

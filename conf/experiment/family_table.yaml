@@ -8,6 +8,7 @@ defaults:
 K: 8
 H: 10
 steps: 1000
+batch_order: round
 dataset: {validation_fraction: 0.2}
 evaluate: {every: 5}
 goal: {target: 0.9, stop: false}

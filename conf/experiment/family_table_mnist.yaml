@@ -9,6 +9,7 @@ defaults:
 K: 8
 H: 10
 steps: 200
+batch_order: round
 model: {hidden: [32]}
 dataset: {validation_fraction: 0.05}
 evaluate: {every: 20, train_examples: 1000}

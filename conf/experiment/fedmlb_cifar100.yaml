@@ -16,6 +16,7 @@ K: 100
 participation: 0.05
 rounds: 1000
 batch_size: 50
+batch_order: round
 lr: 0.1
 clip_norm: 10
 # The authors normalize CIFAR-100 with the constants of CIFAR-10.

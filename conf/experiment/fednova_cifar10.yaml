@@ -14,6 +14,7 @@ defaults:
 K: 16
 rounds: 100
 batch_size: 32
+batch_order: round
 # 0.05 without momentum, and 0.02 with momentum 0.9.
 lr: ${div:${add:1.5,${mul:-1,${oc.select:strategy.momentum,0}}},30}
 dataset: {normalize: {mean: [0.4914, 0.4822, 0.4465], std: [0.2023, 0.1994, 0.2010]}}

@@ -17,6 +17,7 @@ defaults:
 K: 100
 participation: 0.1
 batch_size: 50
+batch_order: round
 rounds: 1000
 lr: 0.1
 clip_norm: 10

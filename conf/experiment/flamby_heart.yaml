@@ -10,6 +10,7 @@ defaults:
 H: 100
 rounds: 15
 batch_size: 4
+batch_order: round
 lr: 0.001
 model: {init: random}
 evaluate: {clients: true, every: 5}

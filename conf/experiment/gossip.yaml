@@ -9,6 +9,7 @@ defaults:
 K: 8
 H: 5
 steps: 2000
+batch_order: round
 hydra:
   sweeper:
     params:

@@ -9,6 +9,7 @@ defaults:
   - override /hydra/launcher: stacked
 
 batch_size: 1
+batch_order: round
 H: 5
 steps: 1500
 model: {l2: 0.03}

@@ -12,6 +12,7 @@ defaults:
 K: 100
 participation: 0.1
 batch_size: 10
+batch_order: round
 rounds: 4000
 lr: 0.1
 period: {epochs: 1}

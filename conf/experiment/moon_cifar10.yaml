@@ -13,6 +13,7 @@ defaults:
 K: 10
 rounds: 100
 batch_size: 64
+batch_order: round
 lr: 0.01
 dataset: {normalize: standard}
 model: {projection: 256}

@@ -13,6 +13,7 @@ defaults:
 K: 10
 rounds: 50
 batch_size: 64
+batch_order: round
 lr: 0.01
 dataset: {normalize: unit}
 partition: {alpha: 0.5, self_balancing: true}

@@ -12,6 +12,7 @@ defaults:
 K: 10
 rounds: 50
 batch_size: 64
+batch_order: round
 lr: 0.01
 dataset: {normalize: unit}
 model: {padding: false}

@@ -6,6 +6,7 @@ K: 8
 H: 10
 lr: 0.1
 steps: 2000
+batch_order: round
 clock: {latency_seconds: 0.05, seconds_per_step: 0.01}
 hydra:
   sweeper:

@@ -8,6 +8,7 @@ defaults:
 
 K: 16
 steps: 1000
+batch_order: round
 goal: {metric: train_loss, target: 0.3, stop: false}
 checkpoint: {every: 100000}
 hydra:

@@ -11,6 +11,7 @@ K: 20
 H: 10
 steps: 500
 batch_size: 10
+batch_order: round
 partition: {min_size: 15}
 evaluate: {every: 50, clients: true}
 checkpoint: {every: 1000}

@@ -11,6 +11,7 @@ K: 20
 H: 10
 steps: 200
 batch_size: 10
+batch_order: round
 partition: {min_size: 15}
 dataset: {limit: 10000}
 evaluate: {every: 20, clients: true}

@@ -16,6 +16,7 @@ defaults:
 K: 1000
 participation: 0.05
 batch_size: 10
+batch_order: round
 rounds: 1500
 lr: 0.1
 dataset: {normalize: standard}

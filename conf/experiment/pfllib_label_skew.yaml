@@ -12,6 +12,7 @@ defaults:
 K: 20
 rounds: 2000
 batch_size: 10
+batch_order: round
 lr: 0.005
 dataset: {normalize: symmetric, merge_test: true}
 model: {padding: false}

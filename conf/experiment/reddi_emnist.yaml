@@ -12,6 +12,7 @@ defaults:
 participation: 0.003  # 10 clients of 3,334 to 3,666 writers
 rounds: 1500
 batch_size: 20
+batch_order: round
 lr: 0.1
 dataset: {num_classes: 62, normalize: unit}
 model: {variant: reddi}

@@ -11,6 +11,7 @@ defaults:
 K: 8
 H: 20
 steps: 1000
+batch_order: round
 diagnostics: [gradient_diversity]
 hydra:
   sweeper:

@@ -7,6 +7,7 @@
 K: 8
 H: 20
 steps: 1600
+batch_order: round
 clock: {seconds_per_step: 0.002, seconds_per_example: 0.001}
 goal: {metric: train_loss, target: 0.1}
 evaluate: {every: 1, batch_size: 2000}

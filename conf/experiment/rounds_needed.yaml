@@ -10,6 +10,7 @@ defaults:
 
 K: 8
 batch_size: 1
+batch_order: round
 steps: 4096
 evaluate: {every: "${ceil_div:64,${H}}", batch_size: 2000}
 checkpoint: {every: 100000}

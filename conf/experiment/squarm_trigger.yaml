@@ -10,6 +10,7 @@ defaults:
 
 K: 8
 steps: 500
+batch_order: round
 strategy: {momentum: 0.9, nesterov: true}
 goal: {metric: train_loss, target: 0.02}
 evaluate: {every: "${ceil_div:5,${H}}", batch_size: 2000}

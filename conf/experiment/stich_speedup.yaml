@@ -12,6 +12,7 @@ defaults:
 dataset: {test_fraction: 0}
 model: {l2: 2.0e-5, bias: false}
 steps: 3072
+batch_order: round
 strategy: {average_shift: 100}
 # 0.05 above the minimum on w8a, 0.126.
 goal: {metric: train_loss, target: 0.176}

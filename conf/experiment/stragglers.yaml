@@ -10,7 +10,9 @@ defaults:
 
 K: 16
 steps: 1000
+batch_order: round
 goal: {metric: train_loss, target: 0.1, stop: false}
+evaluate: {every: "${ceil_div:${rounds},100}"}
 checkpoint: {every: 100000}
 hydra:
   sweeper:

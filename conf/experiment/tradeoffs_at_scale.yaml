@@ -9,6 +9,7 @@ defaults:
   - override /hydra/launcher: stacked
 
 batch_size: 8
+batch_order: round
 steps: ${ceil_div:8000,${K}}
 # The learning rate decays once, after half of the steps, when post-local SGD switches to H steps.
 rate: {at: ["${oc.select:strategy.switch_round,${ceil_div:${rounds},2}}"]}

@@ -11,6 +11,7 @@ defaults:
 
 K: 32
 batch_size: 8
+batch_order: round
 steps: 256
 strategy: {momentum: 0.9, nesterov: true}
 rate: {at: ["${ceil_div:${rounds},2}"]}

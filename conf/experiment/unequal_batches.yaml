@@ -10,6 +10,7 @@ defaults:
 K: 4
 H: 10
 steps: 600
+batch_order: round
 clock: {seconds_per_step: 0, seconds_per_example: [0.004, 0.004, 0.001, 0.0005]}
 goal: {metric: train_loss, target: 0.1}
 evaluate: {every: 1, batch_size: 2000}

@@ -9,6 +9,7 @@ defaults:
 K: 5
 lr: 0.1
 steps: 1000
+batch_order: round
 evaluate: {every: "${ceil_div:20,${H}}"}
 hydra:
   sweeper:

@@ -14,6 +14,7 @@ K: 8
 H: 50
 lr: 0.01
 batch_size: 64
+batch_order: round
 steps: 109400
 strategy: {weight_decay: 1.0e-4}
 hydra:

@@ -14,6 +14,7 @@ K: 8
 H: 20
 lr: 0.025
 batch_size: 32
+batch_order: round
 steps: 117000
 model: {hidden: [1024]}
 strategy: {weight_decay: 1.0e-4}

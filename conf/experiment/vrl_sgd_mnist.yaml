@@ -14,6 +14,7 @@ K: 8
 H: 20
 lr: 0.005
 batch_size: 32
+batch_order: round
 steps: 2340
 strategy: {weight_decay: 1.0e-4}
 evaluate: {every: "${ceil_div:${rounds},10}"}

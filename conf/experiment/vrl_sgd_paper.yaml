@@ -13,6 +13,7 @@ K: 8
 H: 20
 lr: 0.005
 batch_size: 32
+batch_order: round
 # The curves' 100 epochs include the two of the warm start: 98 epochs of 235 steps, in whole rounds.
 steps: 23040
 dataset: {size: 32}

@@ -12,6 +12,7 @@ K: 1
 H: 10
 lr: 0.01
 batch_size: 256
+batch_order: round
 steps: 2340
 dataset: {size: 32}
 strategy: {weight_decay: 1.0e-4}

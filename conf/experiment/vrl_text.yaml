@@ -8,6 +8,7 @@ defaults:
 
 K: 8
 batch_size: 8
+batch_order: round
 clip_norm: 1
 steps: 400
 dataset: {sequence_length: 20}

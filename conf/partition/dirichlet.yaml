@@ -1,4 +1,4 @@
-# For a numeric target, partition.bins=10 treats its deciles as classes, as in every scheme.
+# The classes of a numeric target are its deciles, as in every scheme; see partition.bins.
 _target_: partitions.dirichlet
 _partial_: true
 alpha: 0.1      # concentration, > 0; a smaller alpha gives stronger non-IID label skew

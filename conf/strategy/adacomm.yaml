@@ -1,5 +1,4 @@
-# The number of rounds is computed from H = initial_period. Since the period shrinks, the run takes
-# fewer local steps in total than a run with a constant period, unless stop_at_steps=true.
+# The period shrinks, so state steps for as many local steps as a run with a constant period.
 _target_: strategies.adacomm
 lr: ${lr}
 initial_period: ${H}   # local steps per round in the first block

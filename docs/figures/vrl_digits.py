@@ -1,7 +1,7 @@
 """Draws vrl_digits.png from the README's sweep.
 
 OMP_NUM_THREADS=1 uv run fedlocal -m strategy=local_sgd,vrl_sgd H=1,10,50 partition=label_blocks \
-    dataset=digits model=mlp K=8 batch_order=epoch hydra.sweep.dir=DIR
+    dataset=digits model=mlp K=8 hydra.sweep.dir=DIR
 uv run python docs/figures/vrl_digits.py DIR
 """
 

@@ -6,7 +6,6 @@
 #   fedlocal -m experiment=client_drift 'hydra.searchpath=[file://examples]'
 
 steps: 200
-batch_order: epoch  # the same batches for every H
 evaluate: {every: 5}
 
 hydra:

@@ -5,7 +5,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import nn
@@ -30,11 +30,13 @@ from fedlocal.rounds.extensions.faults import DropOut, Failures, check_participa
 from fedlocal.rounds.extensions.guard import Guard, create_guard_extension
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import CLIENT_ACCURACY
-from fedlocal.rounds.privacy import Privacy
+from fedlocal.rounds.privacy import ExamplePrivacy, Privacy
 from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots import Companion, Mixing, Sampling
+from fedlocal.slots.period import Epochs
+from fedlocal.slots.period.around import find_period_of_type
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_integer, check_seed, check_types
 
@@ -106,7 +108,7 @@ class Algorithm:
     max_steps: int | None = None
     # The settings of a `Method` that a `Strategy` has as its components.
     protocol: RunProtocol = field(default_factory=RunProtocol)
-    batch_order: BatchOrder = "round"
+    batch_order: BatchOrder | Literal["auto"] = "auto"
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid strategy or a number out of range."""
@@ -143,6 +145,18 @@ class Algorithm:
         if self.privacy is None or self.sampling is not None:
             return strategy
         return self.privacy.sampled(strategy)
+
+    def choose_batch_order(self) -> BatchOrder:
+        """Return the order of the batches. `auto` is `epoch`, unless the run needs `round`."""
+        if self.batch_order != "auto":
+            return self.batch_order
+        if isinstance(self.strategy, CustomMethod):
+            has_epochs = self.strategy.epochs is not None
+        else:
+            has_epochs = find_period_of_type(self.strategy.period, Epochs) is not None
+        # The accounts assume Poisson batches, or cohorts that stay secret.
+        is_sampled = isinstance(self.privacy, ExamplePrivacy) or self.participation < 1
+        return "round" if has_epochs or (self.privacy is not None and is_sampled) else "epoch"
 
     def needs_client_evaluation(self, sizes: Iterable[int], is_remote: bool) -> bool:
         """Return the default of `evaluate.clients`: whether each client gets a test set.

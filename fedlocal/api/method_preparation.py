@@ -173,7 +173,8 @@ def prepare_method_simulation(
         keep_best=None,
         origin=data.origin,
         protocol=protocol,
-        batch_order=algorithm.batch_order,
+        batch_order=algorithm.choose_batch_order(),
+        accepts_own_loaders=algorithm.batch_order == "auto",
         link=create_update_converter(protocol, first_model, like, seed),
         decision=scoring_trial.decide(observation.scoring),
     )

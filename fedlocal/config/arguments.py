@@ -7,6 +7,9 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
 from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.nesting import check_override_depth
 from fedlocal.config.setting_synonyms import find_setting_hint
@@ -43,6 +46,7 @@ SHARED_RATE_KEYS = {
     "warmup_first": float,
     "warmup_by_round": bool,
     "by_steps": bool,
+    "decay_steps": int | None,
 }
 # Groups that may have several options in a run.
 MULTI_OPTION_GROUPS = ("metrics", "experiment")
@@ -277,3 +281,12 @@ def parse_target_group(argument: str) -> str:
     """Return the config group of a `GROUP._target_=...` override; "" for any other argument."""
     found = re.match(r"\+{0,2}(\w+)(\.own)?\._target_=", argument)
     return found[1] if found else ""
+
+
+def select_value(cfg: DictConfig, key: str) -> Any:
+    """Return a dotted key's plain value; None if it is missing, or refers to an unknown one."""
+    try:
+        value = OmegaConf.select(cfg, key)
+        return OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value
+    except OmegaConfBaseException:
+        return None

@@ -51,7 +51,7 @@ class TrainingSetup(NamedTuple):
 def resolve_training_setup(cfg: DictConfig) -> TrainingSetup:
     """Build a job's strategy to find its client optimizer, learning rate, rounds and steps."""
     with temporary_default_client_count(cfg):
-        if (built := build_user_method(cfg)) is not None:
+        if (built := build_user_method(deepcopy(cfg))) is not None:
             method, protocol = built
             inner = protocol.list_changes().get("inner")
             # A Method may create an optimizer itself; if none is given, the baselines keep theirs.

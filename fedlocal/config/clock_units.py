@@ -5,7 +5,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.replaced_options import select_value
+from fedlocal.config.arguments import select_value
 from fedlocal.utils.units import Numbers, parse_bandwidth, parse_seconds
 
 PARSERS: dict[str, Callable[[str], Numbers]] = {

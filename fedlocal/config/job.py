@@ -57,6 +57,8 @@ class Job:
         simulation: The prepared run of a `Strategy` or a `fedlocal.Method`.
         partition: Assignment of the training examples to clients.
         labels: The label of each training example, as used for partitioning.
+        has_stored_partition: Whether `partition` is that of a resumed run, unlike a new run's.
+        num_bins: Number of quantiles of a numeric target that are those labels; else 0.
         num_redundant_examples: Number of stored examples beyond the first copy of each.
         trackers: Experiment trackers, of type `fedlocal.tracking.Service`.
         callbacks: Objects with hooks of `fedlocal.Callback`, which the run calls as it trains.
@@ -98,6 +100,8 @@ class Job:
     deterministic: bool | None = None
     vocabulary: Vocabulary | None = None
     split_advice: str = ""
+    has_stored_partition: bool = False
+    num_bins: int = 0
     images: ImageFormat | None = None
     data_function: DataFunction | None = None
     network: NetworkDescription = field(default_factory=NetworkDescription)

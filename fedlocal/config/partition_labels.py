@@ -14,6 +14,8 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
+# The bins of a numeric target under a partition by label, unless `partition.bins` is stated.
+DEFAULT_BINS = 10
 # Schemes whose clients differ by their classes.
 LABEL_SCHEMES = (
     "classes_per_client",
@@ -69,14 +71,14 @@ def has_bins_key(partition_config: DictConfig) -> bool:
 
 
 def bin_targets(cfg: DictConfig, dataset: Dataset) -> NDArray[np.int64] | None:
-    """Return each training target's quantile as a class, [n]; None unless `partition.bins` applies.
+    """Return each training target's quantile as a class, [n]; None if the targets get no bins.
 
     The rows of a group, such as a patient, get the class of their mean target.
 
     Raises:
         ValueError: The number of bins is invalid.
     """
-    if (bins := _read_bins(cfg)) is None:
+    if (bins := _choose_bins(cfg, dataset)) is None:
         return None
     check_integer("partition.bins", bins, 2, "; for example partition.bins=10")
     if not _has_one_numeric_target(dataset):
@@ -92,7 +94,7 @@ def bin_targets(cfg: DictConfig, dataset: Dataset) -> NDArray[np.int64] | None:
         groups = dataset.ties.groups
         values = np.bincount(groups, values)[groups] / np.bincount(groups)[groups]
     labels = _assign_quantiles(values, bins)
-    if (count := labels.max() + 1) < bins:
+    if (count := labels.max() + 1) < bins and has_bins_key(cfg.partition):
         log.warning(
             "partition.bins=%d fills only %d of its bins, as equal targets share one", bins, count
         )
@@ -128,7 +130,7 @@ def check_partition_labels(cfg: DictConfig, dataset: Dataset) -> None:
 def warn_of_missing_skew(cfg: DictConfig, dataset: Dataset, is_by_client_id: bool) -> None:
     """Warn if a partition by label gets no labels, or if one by client ids gets bins."""
     is_numeric = _has_one_numeric_target(dataset)
-    is_binned = is_numeric and _read_bins(cfg) is not None
+    is_binned = is_numeric and _choose_bins(cfg, dataset) is not None
     if is_binned and is_by_client_id:
         log.warning(
             "partition.bins has no effect on clients that the data name; for label skew, add"
@@ -164,8 +166,11 @@ def _find_label_scheme(group: object, key: str) -> str:
     return _find_label_scheme(group.get("base"), f"{key}.base")
 
 
-def _read_bins(cfg: DictConfig) -> int | None:
-    return cfg.partition.bins if has_bins_key(cfg.partition) else None
+def _choose_bins(cfg: DictConfig, dataset: Dataset) -> int | None:
+    if has_bins_key(cfg.partition):
+        return cfg.partition.bins
+    needs_classes = _find_label_scheme(cfg.partition, "partition") and not _has_classes(dataset)
+    return DEFAULT_BINS if needs_classes and _has_one_numeric_target(dataset) else None
 
 
 def _has_classes(dataset: Dataset) -> bool:

@@ -10,7 +10,13 @@ from fedlocal.config.arguments import SHARED_RATE_KEYS
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.type_checks import select_shared_settings
 from fedlocal.slots.inner.base import ConstantRate, Rate
-from fedlocal.slots.inner.lr_schedules import CosineRate, DecayBySteps, LinearRate, WarmupRate
+from fedlocal.slots.inner.lr_schedules import (
+    CosineRate,
+    DecayBySteps,
+    DecayUntilStep,
+    LinearRate,
+    WarmupRate,
+)
 from fedlocal.slots.period import Period
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.run_warnings import get_logger
@@ -30,6 +36,9 @@ def build_lr_schedule(cfg: DictConfig) -> Any:
     if not shared:
         return instantiate_group("rate", group, _convert_="all")
     rate = instantiate_group("rate", _remove_keys(group, [*shared]), _convert_="all")
+    if (decay_steps := shared.get("decay_steps")) is not None:
+        check_integer("rate.decay_steps", decay_steps, 1)
+        rate = _end_decay_at_step(rate, decay_steps)
     warmup = {key: value for key, value in shared.items() if key.startswith("warmup_")}
     if warmup and "warmup_steps" not in warmup:
         log.warning("rate.%s has no effect without fedlocal's rate.warmup_steps", min(warmup))
@@ -46,6 +55,15 @@ def spread_decay_over_steps(rate: Any, period: Period) -> Any:
     if type(rate) in (CosineRate, LinearRate) and period.steps_in(1) is not None:
         return DecayBySteps(rate, period)
     return rate
+
+
+def _end_decay_at_step(rate: Any, steps: int) -> Any:
+    """Return a schedule whose cosine or linear decay ends after this many local steps."""
+    if type(rate) is WarmupRate:
+        return replace(rate, rate=_end_decay_at_step(rate.rate, steps))
+    if type(rate) not in (CosineRate, LinearRate):
+        raise ValueError(f"rate.decay_steps needs a cosine or linear decay, got {rate}")
+    return DecayUntilStep(rate, steps)
 
 
 def warn_of_long_warmup(cfg: DictConfig, lr_schedule: object, total_steps: int | None) -> None:

@@ -71,6 +71,8 @@ RESOLVERS: dict[str, Callable[..., Any]] = {
     "add": lambda a, b: a + b,
     "div": lambda a, b: a / b,
     "ceil_div": lambda a, b: -(-a // max(b, 1)),
+    # The same, as a default that a run with a goal replaces.
+    "default_interval": lambda rounds, count: -(-rounds // count),
     "floor_div": lambda a, b: a // max(b, 1),
     "goal_metric": choose_default_goal_metric,
     "as_ending": format_folder_suffix,

@@ -87,12 +87,19 @@ def _record_table_warnings(job: Job) -> None:
             record_warning(line)
 
 
-def _describe_inferred_partition(job: Job) -> list[str]:
-    """Return the banner line saying that the data's client ids chose the partition or client count.
-
-    The list is empty if they did not.
-    """
-    return [job.split_advice] if job.split_advice else []
+def _describe_inferred_partition(job: Job) -> Iterator[str]:
+    """Yield the lines on what the data have decided in the partition, and on its repair."""
+    if job.split_advice:
+        yield job.split_advice
+    if job.num_bins:
+        yield f"the partition's classes are {job.num_bins} quantiles of the target (partition.bins)"
+    if job.has_stored_partition:
+        yield "the run keeps its stored partition; a new run would draw another one"
+    elif filled := job.partition.num_filled:
+        yield (
+            f"{filled:,} of {len(job.partition):,} clients had too few examples, and were filled"
+            " from the largest (partition.min_size)"
+        )
 
 
 def _describe_model(choices: Mapping[str, str], model_config: Mapping[str, Any]) -> str:

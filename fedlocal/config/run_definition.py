@@ -1,10 +1,11 @@
 """Build the `Problem`, `Algorithm`, `Environment` and `Observation` of a configuration."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import torch
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 from torch import Tensor, nn
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
@@ -24,7 +25,7 @@ from fedlocal.config.privacy_leaks import (
     find_splits_from_private_data,
 )
 from fedlocal.config.redundancy import check_privacy_allows_redundancy
-from fedlocal.config.run_length import choose_round_limit
+from fedlocal.config.run_length import choose_limits
 from fedlocal.config.runtime import instantiate_clock
 from fedlocal.data.clients import Clients
 from fedlocal.data.dataset import Dataset
@@ -33,6 +34,7 @@ from fedlocal.methods.protocol import RunProtocol
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.rounds.privacy.base import GaussianNoise
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots.strategy import Strategy
@@ -91,12 +93,19 @@ def build_algorithm(
     """
     privacy = _instantiate_optional_group(cfg, "privacy")
     check_privacy_allows_redundancy(cfg, privacy)
+    rounds, max_steps = choose_limits(cfg, strategy)
+    if max_steps and isinstance(privacy, GaussianNoise):
+        # The run counts the rounds that it takes.
+        is_default = OmegaConf.is_interpolation(cfg.privacy, "rounds")
+        privacy = replace(privacy, rounds=None) if is_default else privacy
+    # Two masked sums must not repeat the same batches.
+    has_masks = cfg.batch_order == "auto" and cfg.runtime.get("secure_aggregation")
     return Algorithm(
         strategy=strategy,
-        rounds=choose_round_limit(cfg, strategy, is_private=privacy is not None),
-        max_steps=cfg.steps if cfg.stop_at_steps else None,
+        rounds=rounds,
+        max_steps=max_steps,
         batch_size=cfg.batch_size,
-        batch_order=cfg.batch_order,
+        batch_order="round" if has_masks else cfg.batch_order,
         participation=cfg.participation,
         seed=cfg.seed,
         steps=_build_step_options(cfg),

@@ -1,83 +1,170 @@
-"""The length of a configured run, from `steps`, `rounds` and `stop_at_steps`."""
+"""The length of a configured run, and the settings that follow from it."""
 
 from bisect import bisect_left
+from collections.abc import Collection
+from dataclasses import replace
+from math import ceil
 from typing import Any
 
+import numpy as np
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.rounds.cost_budget import is_budget_goal
+from fedlocal.config.arguments import select_value
+from fedlocal.config.replaced_options import flatten_unresolved
+from fedlocal.config.schedule_horizon import (
+    count_planned_rounds,
+    fit_default_horizon,
+    fit_horizon_to_steps,
+    has_default_interval,
+)
+from fedlocal.methods.method import Method
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.rounds.cohort import compute_scheduled_steps
+from fedlocal.rounds.cost_budget import COST_FIELDS, is_budget_goal
+from fedlocal.rounds.metrics import LOCAL_LOSS
+from fedlocal.slots.period import Epochs, Period, period_of
 from fedlocal.slots.period.adacomm import AdaComm
 from fedlocal.slots.period.around import iter_nested_periods
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.secret_files import uses_differential_privacy
 
 log = get_logger(__name__)
 
+# Local steps between the evaluations of a run that patience or a budget ends. Every round would
+# make patience stop far too early at a small H.
+_STEPS_PER_EVALUATION = 50
+_SCHEDULE_GROUPS = ("rate", "outer_rate")
 
-def choose_round_limit(cfg: DictConfig, strategy: object, is_private: bool) -> int:
-    """Return the maximum number of communication rounds of a run, normally `cfg.rounds`.
 
-    With `stop_at_steps=true` and no explicit `rounds`, it is a number of rounds that suffices for
-    `cfg.steps` local steps. With differential privacy (`is_private`) it never exceeds `cfg.rounds`,
-    for which the noise is calibrated. `cfg` is not changed, so this warns if a learning rate
-    schedule may be planned for the wrong length.
+def fit_run_length(cfg: DictConfig, period: Period) -> None:
+    """Fit `rounds`, and the default horizons of schedules and privacy, to the steps of a run.
+
+    The fitted values are written to `cfg`, so a run stores them.
+
+    Raises:
+        ValueError: A horizon needs the number of rounds, which is not known in advance.
     """
+    # The clock only takes steps away from the innermost period.
+    *_, period = iter_nested_periods(period)
+    is_known = period.steps_in(1) is not None
+    planned = count_planned_rounds(cfg, period.steps_in) if is_known else cfg.rounds
+    if planned != cfg.rounds and OmegaConf.is_interpolation(cfg, "rounds"):
+        set_rounds(cfg, planned)
+    fit_default_horizon(cfg, period.steps_in)
+    if planned != cfg.rounds:
+        # The stated rounds stay the limit.
+        limit, cfg.rounds = cfg.rounds, planned
+        _pin_references_to_rounds(cfg, (*_SCHEDULE_GROUPS, "privacy"))
+        cfg.rounds = limit
+    if cfg.stop_at_steps and not is_known:
+        fit_horizon_to_steps(cfg)
+        _check_needs_no_rounds(cfg, period)
+
+
+def set_rounds(cfg: DictConfig, rounds: int) -> None:
+    """Replace the rounds that were counted from `steps` and `H`; the period stays as it is."""
+    _pin_references_to_rounds(cfg, ("strategy", "period"))
+    cfg.rounds = rounds
+
+
+def _list_references_to_rounds(cfg: DictConfig, groups: Collection[str]) -> list[str]:
+    settings = flatten_unresolved(cfg).items()
+    return [key for key, one in settings if key.split(".")[0] in groups and "${rounds}" in str(one)]
+
+
+def _pin_references_to_rounds(cfg: DictConfig, groups: Collection[str]) -> None:
+    for key in _list_references_to_rounds(cfg, groups):
+        OmegaConf.update(cfg, key, select_value(cfg, key), merge=False)
+
+
+def _check_needs_no_rounds(cfg: DictConfig, period: Period) -> None:
+    """Raise ValueError if a run that ends at `steps` needs to know its rounds, and cannot."""
+    needs = _list_references_to_rounds(cfg, _SCHEDULE_GROUPS)
+    # `prepare` counts the rounds of whole cohorts from the clients' sizes.
+    is_countable = type(period) is Epochs and period.max_epochs is None and cfg.participation == 1
+    is_countable &= "own" not in cfg.dataset
+    if uses_differential_privacy(cfg) and not is_countable:
+        needs += ["privacy"] * OmegaConf.is_interpolation(cfg, "rounds")
+    if needs:
+        raise ValueError(
+            f"{needs[0]} needs the number of rounds, but with {period} it is not known how many"
+            f" take steps={cfg.steps}; give rounds=N in place of steps"
+            + f", or state {needs[0]}"
+            * (needs[0] != "privacy")
+        )
+
+
+def choose_limits(cfg: DictConfig, method: Strategy | Method) -> tuple[int, int | None]:
+    """Return a run's most rounds, and the local steps that end it; None if the rounds do."""
     if is_budget_goal(cfg.get("goal")):
-        _warn_of_lr_schedule_length(cfg, f"the budget of {cfg.goal.metric}", is_planned=False)
-    if not cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds"):
-        return cfg.rounds
-    needed = (
-        _count_rounds_for_steps(strategy, cfg.steps) if isinstance(strategy, Strategy) else None
-    )
-    limit = needed or max(cfg.steps, cfg.rounds)
-    if limit != cfg.rounds:
-        _warn_of_lr_schedule_length(cfg, "stop_at_steps=true", is_planned=True)
-    # The noise and the accounting of restarts are planned for `cfg.rounds`.
-    return min(limit, cfg.rounds) if is_private else limit
+        _warn_of_schedule_under_budget(cfg)
+    if not cfg.stop_at_steps:
+        return cfg.rounds, None
+    is_strategy = isinstance(method, Strategy)
+    period = method.period if is_strategy else period_of(method.period, method.epochs)
+    first = period.steps_in(1)
+    if first and period.steps_in(cfg.rounds) == cfg.rounds * first:
+        if cfg.rounds == ceil(cfg.steps / first) or (is_strategy and method.rounds):
+            return cfg.rounds, None
+    *_, innermost = iter_nested_periods(period)
+    # A private run needs a known number of rounds, which the clock must not raise.
+    is_known = (innermost if uses_differential_privacy(cfg) else period).steps_in(1) is not None
+    is_open = OmegaConf.is_interpolation(cfg, "rounds") and not is_known
+    return max(cfg.steps, cfg.rounds) if is_open else cfg.rounds, cfg.steps
+
+
+def fill_evaluation_interval(cfg: DictConfig, sim: AnySimulation) -> AnySimulation:
+    """Return a run that has a goal with an interval that its limit of rounds does not decide."""
+    if not (has_default_interval(cfg) and sim.goal.is_set):
+        return sim
+    every = 1
+    if sim.goal.target is None or sim.goal.column in (*COST_FIELDS, LOCAL_LOSS):
+        every = _count_first_rounds(sim, _STEPS_PER_EVALUATION)
+    cfg.evaluate.every = every
+    return replace(sim, evaluate=replace(sim.evaluate, every=every))
+
+
+def _count_first_rounds(sim: AnySimulation, steps: int) -> int:
+    """Return the rounds that take a run's first steps; by its first round, if they are unknown."""
+    clients = np.arange(len(sim.clients))
+    if isinstance(sim, MethodSimulation):
+        return ceil(steps / sim.data.count_steps(int(sim.clients.sizes.argmax()), 0, sim.seed))
+    period = sim.strategy.period
+    if period.steps_in(1) is not None:
+        return _count_rounds_for_steps(period, steps)
+    return ceil(steps / compute_scheduled_steps(sim, period.init(), 0, clients).max())
 
 
 def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
-    """Warn if the run will not take the `cfg.steps` local steps that were asked for.
-
-    By default, the number of rounds is derived from `steps` assuming `H` local steps per round, but
-    the strategy may take a different or varying number.
-    """
+    """Warn if a run that states no length takes other steps than the default of `steps`."""
     if cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds") or strategy.rounds:
         return
-    if is_budget_goal(cfg.get("goal")):
-        return
-    if (needed := _count_rounds_for_steps(strategy, cfg.steps)) not in (None, cfg.rounds):
+    period = strategy.period
+    if period.steps_in(1) is not None:
+        differs = _count_rounds_for_steps(period, cfg.steps) != cfg.rounds
+    else:
+        is_adaptive = any(type(one) is AdaComm for one in iter_nested_periods(period))
+        differs = is_adaptive and cfg.steps > cfg.rounds > 1
+    if differs and not is_budget_goal(cfg.get("goal")):
         log.warning(
-            "%s takes %s local steps in the %s rounds counted from steps=%s and H=%s; rounds=%s"
-            " takes %s", strategy.period, strategy.period.steps_in(cfg.rounds), cfg.rounds,
-            cfg.steps, cfg.H, needed, cfg.steps,
-        )  # fmt: skip
-    elif cfg.steps > cfg.rounds > 1 and any(
-        type(x) is AdaComm for x in iter_nested_periods(strategy.period)
-    ):
-        log.warning(
-            "AdaComm shortens its period, so its %s rounds may take far fewer local steps than"
-            " steps=%s; stop_at_steps=true runs until it has taken them", cfg.rounds, cfg.steps,
+            "with %s, the %s rounds that steps and H give do not take %s local steps; state steps"
+            " or rounds", period, cfg.rounds, cfg.steps,
         )  # fmt: skip
 
 
-def _warn_of_lr_schedule_length(cfg: DictConfig, cause: str, is_planned: bool) -> None:
-    """Warn of each learning rate schedule that is planned for exactly `cfg.rounds` rounds.
-
-    `cause` names, for the message, the setting that may end the run earlier or later.
-    `is_planned` says that a schedule which follows the planned steps accounts for it.
-    """
+def _warn_of_schedule_under_budget(cfg: DictConfig) -> None:
+    """Warn of each learning rate schedule that is planned for the run's limit."""
     written: Any = OmegaConf.to_container(cfg, resolve=False)
-    for group in ("rate", "outer_rate"):
-        follows_steps = OmegaConf.select(cfg, f"{group}.by_steps")
-        if "rounds}" in str(written.get(group)) or (follows_steps and not is_planned):
+    for group in _SCHEDULE_GROUPS:
+        if "rounds}" in str(written.get(group)) or OmegaConf.select(cfg, f"{group}.by_steps"):
             log.warning(
-                "the schedule of %s is planned for %s rounds; if %s ends the run in another round,"
-                " set the schedule's length yourself", group, cfg.rounds, cause,
+                "the schedule of %s is planned for %s rounds; if the budget of %s ends the run in"
+                " another round, set the schedule's length yourself",
+                group, cfg.rounds, cfg.goal.metric,
             )  # fmt: skip
 
 
-def _count_rounds_for_steps(strategy: Strategy, steps: int) -> int | None:
-    """Return the rounds that a strategy needs for `steps` local steps; None if not known ahead."""
-    steps_in: Any = strategy.period.steps_in
-    return None if steps_in(steps) is None else bisect_left(range(steps), steps, key=steps_in)
+def _count_rounds_for_steps(period: Period, steps: int) -> int:
+    steps_in: Any = period.steps_in
+    return bisect_left(range(steps), steps, key=steps_in)

@@ -11,9 +11,9 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.secret_files import uses_differential_privacy
 
 BY_STEPS_KEY = "rate.by_steps"
+DECAY_STEPS_KEY = "rate.decay_steps"
 DEFAULT_HORIZONS = {
     "rate.rounds": "${rounds}",
     "rate.rate.rounds": "${rounds}",
@@ -32,6 +32,8 @@ def fit_default_horizon(cfg: DictConfig, steps_in: StepCounter) -> None:
         return
     rounds = count_planned_rounds(cfg, steps_in)
     if all(steps_in(count) == count * steps_in(1) for count in range(1, rounds + 1)):
+        if key == "rate.shift" and cfg.stop_at_steps and cfg.rate.shift != steps_in(rounds):
+            cfg.rate.shift = int(steps_in(rounds))
         return
     steps = int(steps_in(rounds))
     first_drop = bisect_left(range(rounds), steps / 2, key=steps_in)
@@ -42,13 +44,29 @@ def fit_default_horizon(cfg: DictConfig, steps_in: StepCounter) -> None:
     OmegaConf.update(cfg, BY_STEPS_KEY, True, force_add=True)
 
 
+def fit_horizon_to_steps(cfg: DictConfig) -> None:
+    """Make a default horizon in `cfg.rate` span `steps`, if it can do without counting rounds."""
+    key = _find_default_horizon(cfg)
+    if key == "rate.shift":
+        cfg.rate.shift = cfg.steps
+    elif key not in (None, "rate.at"):
+        OmegaConf.update(cfg, key, OmegaConf.select(cfg, key))
+        if OmegaConf.select(cfg, DECAY_STEPS_KEY) is None:
+            OmegaConf.update(cfg, DECAY_STEPS_KEY, cfg.steps, force_add=True)
+
+
 def count_planned_rounds(cfg: DictConfig, steps_in: StepCounter) -> int:
     """Return the rounds of a run whose rounds have known lengths, also with `stop_at_steps`."""
     if not cfg.stop_at_steps:
         return cfg.rounds
-    is_limited = uses_differential_privacy(cfg) or not OmegaConf.is_interpolation(cfg, "rounds")
-    limit = cfg.rounds if is_limited else cfg.steps
+    limit = cfg.steps if OmegaConf.is_interpolation(cfg, "rounds") else cfg.rounds
     return bisect_left(range(limit), cfg.steps, key=steps_in)
+
+
+def has_default_interval(cfg: DictConfig) -> bool:
+    """Return whether nothing has replaced the default of `evaluate.every`."""
+    written: Any = OmegaConf.to_container(cfg.evaluate, resolve=False)
+    return "default_interval:" in str(written.get("every"))
 
 
 def _find_default_horizon(cfg: DictConfig) -> str | None:

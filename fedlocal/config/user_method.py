@@ -10,13 +10,14 @@ from omegaconf import DictConfig, open_dict
 from fedlocal.config.client_optimizer import is_sgd_or_adam_configured
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.rates import build_lr_schedule
+from fedlocal.config.run_length import fit_run_length
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.type_checks import SGD_KEYS, SHARED_METHOD_KEYS, is_method_class
 from fedlocal.methods.method import Method
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.inner import ConstantRate, Momentum, sgd
-from fedlocal.slots.period import ConstantPeriod, Epochs
+from fedlocal.slots.period import ConstantPeriod, Epochs, period_of
 from fedlocal.utils.run_warnings import warn
 
 # Groups that change a strategy's slots, and have no argument of `simulate`.
@@ -76,6 +77,7 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
         "period": period is not None and not length,
         "runtime.secure_aggregation": cfg.runtime.get("secure_aggregation"),
     }
+    fit_run_length(cfg, period_of(method.period, method.epochs))
     rate = build_lr_schedule(cfg)
     return method, RunProtocol(
         inner=_build_optimizer(cfg, {key: settings[key] for key in SGD_KEYS if key in settings}),

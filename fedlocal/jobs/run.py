@@ -21,6 +21,7 @@ from fedlocal.jobs.split_record import record_and_compare_user_data
 from fedlocal.jobs.tracker_labels import describe_job_for_trackers
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.simulation import get_scoring_settings
+from fedlocal.migrations.rules import SPLIT_RULE
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
@@ -147,6 +148,9 @@ def _run_locked_job(
 ) -> list[Row]:
     """Do the work of `run_job` in a folder that the caller has locked."""
     origin = create_origin(metadata["overrides"], metadata["config"])
+    if job.has_stored_partition:
+        origin = origin._replace(superseded_rules=[SPLIT_RULE])
+        metadata = metadata | {"superseded_rules": origin.superseded_rules}
     metadata = metadata | {"used": fill_step_counts(metadata["used"], job.simulation)}
     auto_set_thread_count(job.simulation)
     with forward_setup_errors_to_ranks(job.simulation):

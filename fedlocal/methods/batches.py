@@ -118,6 +118,7 @@ class BatchCursor:
     """
 
     sequences: BatchSequences
+    accepts_own_loaders: bool
     position: int = 0
 
 
@@ -218,7 +219,7 @@ class BatchDrawer:
 
     def draw_order(self) -> IntArray:
         """Return the order of a new epoch, as indices into `dataset`."""
-        if self.cursor is not None:
+        if self.cursor is not None and not self.cursor.accepts_own_loaders:
             reject_custom_loader(self.cursor.sequences.order)
         self.has_used_sampler = True
         return self.epoch.draw_order(

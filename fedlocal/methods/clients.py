@@ -279,7 +279,8 @@ class ClientRunner:
         cursor = None
         if sim.batch_order != "round":
             # An iterator that a hook has kept from an earlier round moves the same cursor.
-            cursor = self._cursors.setdefault(client_id, BatchCursor(self._sequences))
+            unused = BatchCursor(self._sequences, sim.accepts_own_loaders)
+            cursor = self._cursors.setdefault(client_id, unused)
             cursor.position = position
         return BatchDrawer(sim.data, client_id, round_index, seed=sim.seed, cursor=cursor)
 
@@ -332,7 +333,8 @@ def _build_batch_count_log_entry(
     taken = drawer.cursor.position - start_position
     has_custom_loader = drawer.has_read_dataset and (drawer.reported_steps or has_uncounted_steps)
     # This process does not see the reads of a loader's workers.
-    if has_custom_loader or (drawer.reported_steps and not taken):
+    is_bypassed = has_custom_loader or (drawer.reported_steps and not taken)
+    if is_bypassed and not drawer.cursor.accepts_own_loaders:
         reject_custom_loader(drawer.cursor.sequences.order)
     return {TAKEN_BATCHES: float(taken)}
 

@@ -41,6 +41,8 @@ class Method:
             overrides `period` unless it is None.
         keeps_models: A class attribute. If it is True, each client's model lasts between rounds, is
             stored in checkpoints and is evaluated.
+        gradients_per_step: A class attribute. The number of gradients that `train` computes for
+            each batch, which the simulated clock charges.
 
     >>> import fedlocal
     >>> class Median(Method):
@@ -58,6 +60,7 @@ class Method:
     period: int = 20
     epochs: float | None = None
     keeps_models: ClassVar[bool] = False
+    gradients_per_step: ClassVar[float] = 1
 
     # Hidden from type checkers, which would otherwise accept any attribute.
     if not TYPE_CHECKING:

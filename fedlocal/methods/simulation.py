@@ -179,6 +179,8 @@ class MethodSimulation:
     triggered: ExampleSet | None = None
     decision: Decision = OPEN_DECISION
     batch_order: BatchOrder = "round"
+    # Whether a loader that a hook builds may keep its order, although `batch_order` has another.
+    accepts_own_loaders: bool = False
     # fedlocal cannot give a privacy guarantee for the user's training code.
     account: ClassVar[None] = None
 
@@ -261,10 +263,10 @@ class MethodSimulation:
 
     @cached_property
     def timer(self) -> Clock:
-        """The simulated clock, configured with the clients' batch sizes."""
-        return self.clock.on_batches(
-            self.data.widths, find_smallest_batch_size(self.data.batch_size)
-        )
+        """The simulated clock, configured with the clients' batches and the method's gradients."""
+        batch_size = find_smallest_batch_size(self.data.batch_size)
+        clock = self.clock.on_batches(self.data.widths, batch_size)
+        return clock.charge_gradients(self.method.gradients_per_step)
 
 
 # A run of a strategy or of a `fedlocal.Method`.

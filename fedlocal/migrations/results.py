@@ -9,14 +9,15 @@ from importlib.resources import files
 from math import isclose, isfinite, isnan, nan
 from pathlib import Path
 from typing import Any
+from zipfile import BadZipFile
 
 from fedlocal.migrations.releases import parse_release
-from fedlocal.migrations.rules import RULES, list_later_corrections
+from fedlocal.migrations.rules import RULES, SPLIT_RULE, list_later_corrections
 from fedlocal.migrations.settings import translate_targets
 from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_json, wrap_parse_errors
-from fedlocal.utils.run_layout import LEDGER, PREPARATION
+from fedlocal.utils.run_layout import LEDGER, PARTITION, PREPARATION
 
 Content = dict[str, Any]
 
@@ -27,6 +28,7 @@ _INCOMPARABLE_RECIPES = (
 )  # fmt: skip
 # The power of the target's scale in each built-in error, by `_target_`.
 _ERROR_POWERS = {"fedlocal.MeanAbsoluteError": 1, "fedlocal.MeanSquaredError": 2}
+_FILLING_SCHEMES = ("classes_per_client", "dirichlet", "niid_bench", "quantity")
 _FILE_UNITS = "_file_units"
 # The first release of each format whose number is not that of the release.
 _FIRST_RELEASES = {6: (0, 7), 7: (0, 8), 8: (0, 11)}
@@ -184,6 +186,36 @@ def _read_target_scale(folder: Path) -> float:
         return 1.0
 
 
+def drop_unmet_split_rule(folder: Path, summary: Content) -> Content:
+    """Return a summary without the rule `split` if the run's partition shows that it is today's."""
+    import numpy as np
+
+    rules = summary.get("superseded_rules", ())
+    # A run that has continued was labelled by a comparison of both partitions.
+    version = summary.get("versions", {}).get("fedlocal", "0.1.0")
+    if SPLIT_RULE not in rules or parse_release(version) >= RULES[SPLIT_RULE].corrected_in:
+        return summary
+    settings = flatten(summary["config"])
+    scheme = {key.rpartition(".")[2]: settings[key] for key in settings if key[:10] == "partition."}
+    name = str(scheme["_target_"])
+    try:
+        with np.load(folder / PARTITION) as file:
+            sizes, num_classes = np.diff(file["chunk_offsets"]), file["label_histogram"].shape[1]
+    except (OSError, ValueError, KeyError, BadZipFile):
+        return summary
+    is_changed = (
+        # Sizes count rows, whereas a scheme counts groups.
+        (name.endswith(_FILLING_SCHEMES) and settings.get("dataset.group"))
+        or (name.endswith(_FILLING_SCHEMES) and sizes.min() <= scheme.get("min_size", 10))
+        # Only below this concentration can a class's share underflow.
+        or (name.endswith("_prior") and scheme.get("alpha", 0.1) / num_classes < 0.1)
+        or (num_classes == 1 and not name.endswith("quantity"))
+        or not name.startswith(("partitions.", "fedlocal."))
+    )
+    kept = [rule for rule in rules if rule != SPLIT_RULE or is_changed]
+    return summary | {"superseded_rules": kept}
+
+
 def list_unfinished_rules(origin: Content, record: Any) -> list[str]:
     """Return the superseded rules of an unfinished run, by its origin and any `RunRecord`."""
     settings = flatten(origin["config"])
@@ -245,6 +277,7 @@ STEPS = (
         3,
         lambda metrics: metrics | {"rows": [*map(_mask_diverged_metrics, metrics["rows"])]},
     ),
+    ("ledger", 8, lambda ledger: ledger | {"gradients": 1}),
     ("summary", 6, _mark_incomparable_recipe),
     ("checkpoint", 8, _move_history),
     # `weights.py` finds them when they are asked for.

@@ -1,9 +1,10 @@
 """Migrate stored settings: configurations, overrides, a sweep's copy of conf/, and records."""
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
 from math import isclose
+from pathlib import Path
 from typing import Any
 
 from fedlocal.migrations.names import translate_target
@@ -13,9 +14,11 @@ from fedlocal.migrations.rules import (
     RULES,
     has_default_drift_rate,
     list_superseded_rules,
+    may_need_more_gradients,
 )
 from fedlocal.migrations.variables import rename_variables
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.run_layout import STATE
 
 Content = dict[str, Any]
 
@@ -54,10 +57,13 @@ _ADDED_SETTINGS: Mapping[Release, Mapping[str, Content]] = {
 }
 # The lines for such keys that a sweep's copy of conf/ lacks, by file.
 _ADDED_LINES = {
+    "config.yaml": "batch_order: round",
     "runtime/flower.yaml": "reuse: true",
     "strategy/scaffold.yaml": "drift_rate: null",
     "strategy/vrl_sgd.yaml": "drift_rate: null",
 }
+# Up to 0.10, the clock charged one gradient for every step.
+_GRADIENTS = "clock.gradients_per_step"
 # Keys that selected a superseded rule, parser or recipe.
 _RETIRED_KEYS = (
     "_own_redundancy_",
@@ -140,6 +146,8 @@ def _migrate_config(stored: Content, release: Release) -> tuple[Content, list[st
             owner.pop(name, None)
     for key, value in _ADDED_KEYS.items():
         config.setdefault(key, deepcopy(value))
+    if release < (0, 11) and may_need_more_gradients(flatten(config)):
+        config["clock"]["gradients_per_step"] = 1
     return config, rules
 
 
@@ -240,6 +248,7 @@ def _migrate_record(record: Content) -> Content:
     is_method_by_epochs = "keeps_models" in settings and settings["batch_order"] == "'epoch'"
     if is_method_by_epochs and parse_release(record["version"]) < (0, 9):
         rules.append("loader_passes")
+    settings[_GRADIENTS] = "1"
     return record | {"settings": settings, "superseded_rules": rules}
 
 
@@ -259,7 +268,25 @@ def _migrate_stored_conf(stored: Content) -> Content:
         if name in _ADDED_LINES and _ADDED_LINES[name].split()[0] not in text:
             text += f"{_ADDED_LINES[name]}\n"
         files[name] = text
-    return stored | {"files": files}
+    return stored | {"files": files, "shares_hold_out": False}
+
+
+def complete_first_snapshot(snapshot: Content, sweep_record: Path) -> Content:
+    """Return a new copy of conf/. For a sweep from before 0.7, it has that sweep's defaults."""
+    record = sweep_record.read_bytes() if sweep_record.is_file() else b""
+    if not record or b"\nbatch_order:" in record:
+        return snapshot
+    text = snapshot["files"]["config.yaml"].replace("\nbatch_order: auto", "\nbatch_order: round")
+    text = text.replace("\nstop_at_steps: null", "\nstop_at_steps: false")
+    text = text.replace("${default_interval:", "${ceil_div:")
+    return snapshot | {"files": snapshot["files"] | {"config.yaml": text}, "shares_hold_out": False}
+
+
+def read_call_settings(folder: Path, load_record: Callable[[Path], Any]) -> Mapping[str, str]:
+    """Return the recorded settings in a call's checkpoint folder; before 0.8, two known ones."""
+    if (record := load_record(folder)) is not None:
+        return record.settings
+    return {"batch_order": "'round'", _GRADIENTS: "1"} if (folder / STATE).exists() else {}
 
 
 STEPS = (

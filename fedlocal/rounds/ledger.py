@@ -89,11 +89,13 @@ class Ledger:
         records: One record per round.
         examples: Number of examples in a mini-batch of each client, [K]; None if unknown.
         batch_size: The run's batch size, or the smallest one of a list; 0 for full batches.
+        gradients: Number of mini-batch gradients in a local step.
     """
 
     records: tuple[RoundRecord, ...] = ()
     examples: IntArray | None = None
     batch_size: int = 0
+    gradients: float = 1
 
     @property
     def uplink_bytes(self) -> int:
@@ -120,6 +122,7 @@ def save_ledger(ledger: Ledger, path: Path) -> None:
     }
     if ledger.examples is not None:
         columns |= {"examples": ledger.examples, "batch_size": np.array(ledger.batch_size)}
+    columns["gradients"] = np.array(ledger.gradients)
     np.savez_compressed(path, format=np.array(FORMAT), **columns)
 
 
@@ -141,7 +144,8 @@ def load_ledger(path: Path) -> Ledger:
         )
     members = [_split_by_lengths(columns[key], columns["members"]) for key in PER_CLIENT_FIELDS]
     batch_size = int(columns.get("batch_size", 0))
-    return Ledger(tuple(_iterate_records(columns, members)), columns.get("examples"), batch_size)
+    records = tuple(_iterate_records(columns, members))
+    return Ledger(records, columns.get("examples"), batch_size, float(columns["gradients"]))
 
 
 def pack_records(records: Sequence[RoundRecord]) -> dict[str, Array]:

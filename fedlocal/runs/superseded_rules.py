@@ -48,6 +48,7 @@ def find_superseded_rule(
     has_evidence = {
         "data": can_replay or (saved is not None and saved.identity.data != ""),
         "replay": can_replay,
+        "none": True,
     }
     rules = {name: rule for name, rule in RULES.items() if name in suspects}
     for name, rule in rules.items():

@@ -34,13 +34,16 @@ def configure(scheme="dirichlet", **keys):
         configure(_target_="fedlocal.data.flwr_partition", name="ShardPartitioner"),
     ],
 )
-def test_a_partition_by_label_warns_without_labels(cfg, caplog):
+def test_a_partition_by_label_has_ten_bins_and_warns_without_any(cfg, caplog):
+    assert bin_targets(cfg, make_data()).max() == 9
     warn_of_missing_skew(cfg, make_data(), False)
+    warn_of_missing_skew(OmegaConf.merge(cfg, {"partition": {"bins": None}}), make_data(), False)
     [message] = caplog.messages
     assert "partition=iid" in message and "partition.bins" in message
     warn_of_missing_skew(OmegaConf.merge(cfg, {"partition": {"bins": 4}}), make_data(), False)
     warn_of_missing_skew(cfg, make_data(np.arange(4), 4), False)
     warn_of_missing_skew(configure("quantity"), make_data(), False)
+    assert bin_targets(configure("quantity"), make_data()) is None
     assert caplog.messages == [message]
 
 

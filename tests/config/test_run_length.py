@@ -1,68 +1,140 @@
-"""`stop_at_steps` and `max_steps` end a run with the round that reaches its local steps."""
+"""A stated `steps` is followed, and evaluations do not depend on a limit that is not reached."""
+
+import json
+from math import cos, pi
+from pathlib import Path
 
 import pytest
-import torch
 
-import fedlocal
-import strategies
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
+from fedlocal.config.errors import ConfigError
 from fedlocal.report.runs import read_rows
-from tests.support.problems import ragged
 
 pytestmark = pytest.mark.extended
 
-SMALL = "K=2", "H=5", "steps=30", "model=logistic", "dataset.limit=200"
+SMALL = "dataset=synthetic model=logistic K=4 device=cpu"
 
 
-def run(cli, *overrides):
-    outcome = cli(*SMALL, *overrides, "hydra.run.dir=run")
-    assert outcome.code == 0, outcome.err
-    return outcome.out + outcome.err
+def run(cli, settings, folder="run"):
+    outcome = cli(*f"{SMALL} {settings} hydra.run.dir={folder}".split())
+    assert outcome.code == 0, outcome
+    return read_rows(Path(folder))
 
 
-def test_adacomm_warns_and_resumes_to_its_steps(cli, summary, here):
-    assert "fewer local steps than steps=30; stop_at_steps=true" in run(cli, "strategy=adacomm")
-    assert read_rows(here / "run")[-1]["local_steps"] < 30
-    assert "fewer" not in run(cli, "strategy=adacomm", "stop_at_steps=true")
-    whole = summary(*SMALL, "strategy=adacomm", "stop_at_steps=true", name="whole")
-    last = read_rows(here / "run")[-1]
-    assert (last["local_steps"], last["train_loss"]) == (30, whole["train_loss"])
-    assert "finished before" in run(cli, "strategy=adacomm", "stop_at_steps=true")
+def read_summary(folder="run"):
+    return json.loads(Path(folder, "summary.json").read_text())
 
 
 @pytest.mark.parametrize(
-    "method",
+    ("overrides", "stops", "rounds"),
     [
-        "strategy=fedavg strategy.epochs=2",
+        ("", False, 100),
+        ("steps=400", True, 40),
+        ("rounds=7", False, 7),
+        ("steps=400 rounds=7", True, 7),
+        ("steps=400 stop_at_steps=false", False, 40),
+        ("experiment=cooperative", True, 100),
+        ("experiment=cooperative rounds=7", False, 7),
+        ("experiment=overlap_time H=10 steps=400", True, 40),
+        ("experiment=overlap_time steps=400 stop_at_steps=true", True, 80),
+        ("experiment=overlap_time strategy=minibatch_sgd steps=400", True, 400),
+        ("strategy=fedavg steps=400 +per_strategy.fedavg.rounds=7", False, 7),
+    ],
+)
+def test_the_later_layer_decides_between_steps_and_rounds(overrides, stops, rounds):
+    cfg = compose(overrides).cfg
+    assert (cfg.stop_at_steps, cfg.rounds) == (stops, rounds)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "strategy=adacomm",
+        "strategy=adacomm rate=cosine",
+        "strategy=adacomm rate=cosine rate.rounds=20 stop_at_steps=true",
+        "strategy.period=4",
+        "period=switch period.at=5",
         "strategy=fedlocal.Method strategy.period=4",
-        pytest.param("strategy.period=2", marks=pytest.mark.slow),
-        "strategy=fedbuff strategy.buffer_size=1",
-        "strategy=scaffnew",
     ],
 )
-def test_the_last_round_reaches_the_steps_and_is_evaluated(cli, here, method):
-    run(cli, *method.split(), "stop_at_steps=true", "evaluate.every=100")
-    *_, before, last = read_rows(here / "run")
-    assert before["local_steps"] < 30 <= last["local_steps"]
-    assert before["test_accuracy"] is None and last["test_accuracy"] is not None
+def test_a_run_takes_its_steps(cli, settings):
+    assert run(cli, f"steps=200 {settings}")[-1]["local_steps"] == 200
+
+
+def test_a_run_in_epochs_ends_with_the_round_that_reaches_its_steps(cli):
+    *_, before, last = run(cli, "steps=200 period=epochs period.epochs=5")
+    assert before["local_steps"] < 200 <= last["local_steps"]
 
 
 @pytest.mark.parametrize(
-    ("setting", "message"),
+    "settings",
+    ["strategy=adacomm", "period=epochs period.epochs=3", "strategy.period=4", "rounds=500"],
+)
+def test_a_cosine_spans_the_steps_that_are_taken(cli, settings):
+    start = 0
+    for row in run(cli, f"steps=200 rate=cosine {settings}"):
+        steps = range(start, start := row["local_steps"])
+        rates = [0.05 * (1 + cos(pi * min(step, 199) / 200)) for step in steps]
+        assert row["lr"] == pytest.approx(sum(rates) / len(rates), rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("settings", "key"),
     [
-        ("rounds=3", "its limit of rounds=3, after 6 of 30 local steps"),
-        ("privacy=client", "its limit of rounds=6, after 12 of 30 local steps"),
-        ("rate=cosine", "the schedule of rate is planned for 6 rounds"),
+        ("strategy=adacomm rate=step", "rate.at"),
+        ("period=epochs participation=0.5 privacy=example privacy.epsilon=8", "privacy"),
     ],
 )
-def test_settings_that_count_rounds_are_reported(cli, setting, message):
-    assert message in run(cli, "strategy.period=2", "stop_at_steps=true", setting)
+def test_what_needs_unknown_rounds_is_refused(settings, key):
+    with pytest.raises(ConfigError, match=f"{key} needs the number of rounds.*give rounds=N"):
+        build(compose(f"{SMALL} steps=200 {settings}").cfg)
 
 
-@pytest.mark.parametrize("method", [strategies.fedavg, fedlocal.Method])
-def test_max_steps_equals_the_run_of_as_many_rounds(method):
-    given = ragged.small_model(), ragged.ragged_clients(), method(lr=0.1, period=3)
-    result = fedlocal.simulate(*given, max_steps=7, progress=False)
-    assert result.is_finished
-    assert torch.equal(result.params, fedlocal.simulate(*given, 3, progress=False).params)
-    with pytest.raises(ValueError, match="max_steps must be"):
-        fedlocal.simulate(*given, max_steps=0)
+@pytest.mark.parametrize(
+    "settings",
+    ["privacy=example period=epochs period.epochs=3", "privacy=client strategy.period=4"],
+)
+def test_a_private_run_spends_its_budget_in_the_rounds_that_it_takes(cli, settings):
+    pytest.importorskip("dp_accounting")
+    rows = run(cli, f"steps=80 {settings} privacy.epsilon=8 checkpoint.keep=true")
+    assert rows[-1]["local_steps"] >= 80 and rows[-1]["epsilon"] == pytest.approx(8, rel=0.01)
+    assert read_summary()["config"]["privacy"]["rounds"] == len(rows)
+    outcome = cli("resume=run")
+    assert outcome.code == 0 and " keeps " not in outcome.out
+
+
+@pytest.mark.parametrize("settings", ["strategy=adacomm", "period=switch period.at=5"])
+def test_a_resume_keeps_the_fitted_schedule_and_its_rounds_replace_the_steps(cli, settings):
+    rows = run(cli, f"steps=100 rate=cosine goal.patience=90 {settings}")
+    outcome = cli("resume=run")
+    assert outcome.code == 0 and " keeps " not in outcome.out
+    assert cli("resume=run", f"rounds={len(rows) + 2}").code == 0
+    *earlier, _, last = read_rows(Path("run"))
+    assert [row["lr"] for row in earlier] == [row["lr"] for row in rows] and last["lr"] < 1e-3
+
+
+@pytest.mark.parametrize(
+    ("settings", "every"),
+    [
+        ("", 50),
+        ("goal.target=0.9", 1),
+        ("goal.target=0.9 goal.stop=false", 1),
+        ("goal.target=0.9 evaluate.every=7", 7),
+        ("goal.patience=3 H=1", 50),
+        ("goal.patience=3 H=20", 3),
+        ("goal.patience=3 H=20 strategy=minibatch_sgd", 50),
+        ("goal.patience=3 H=20 strategy=fedlocal.Method", 3),
+        ("goal.metric=sim_seconds goal.target=10 H=10", 5),
+        ("goal.metric=local_loss goal.target=0.1 H=10", 5),
+    ],
+)
+def test_the_interval_of_evaluations_follows_the_goal(settings, every):
+    cfg = compose(f"{SMALL} rounds=5000 {settings}").cfg
+    assert build(cfg).simulation.evaluate.every == cfg.evaluate.every == every
+
+
+def test_a_target_that_a_resume_adds_is_evaluated_every_round(cli):
+    run(cli, "rounds=200 H=1")
+    assert cli("resume=run", "rounds=203", "goal.target=0.999").code == 0
+    assert all(row["test_accuracy"] for row in read_rows(Path("run"))[-3:])

@@ -1,6 +1,5 @@
 """The groups period and rate: a schedule in the place of a strategy's number."""
 
-import re
 from pathlib import Path
 
 import numpy as np
@@ -100,19 +99,21 @@ def test_the_steps_of_several_rounds_are_their_sum(period):
 
 
 @pytest.mark.parametrize(
-    ("given", "text"),
+    "given",
     [
-        ("strategy=post_local_sgd strategy.switch_round=5", "145 local steps in the 40 rounds"),
-        ("period=switch period.at=5", "145 local steps in the 40 rounds"),
-        ("period=step period.periods=[1,2] period.at=[5]", "75 local steps in the 40 rounds"),
-        ("period=gaps period.gaps=[1,2]", "31 local steps in the 16 rounds"),
+        "strategy=post_local_sgd strategy.switch_round=5",
+        "period=switch period.at=5",
+        "period=step period.periods=[1,2] period.at=[5]",
+        "period=gaps period.gaps=[1,2]",
     ],
 )
-def test_a_schedule_that_misses_the_number_of_steps_says_how_many_it_takes(given, text, caplog):
-    strategy = build_configured_strategy(composed("steps=64", "H=4", *given.split()))
-    assert text in caplog.text
-    count = int(re.search("rounds=([0-9]+) takes 64", caplog.text)[1])
-    assert strategy.period.steps_in(count - 1) < 64 <= strategy.period.steps_in(count)
+def test_a_schedule_gets_the_rounds_of_stated_steps_and_warns_of_the_default(given, caplog):
+    cfg = composed("steps=64", "H=4", *given.split())
+    period = build_configured_strategy(cfg).period
+    assert period.steps_in(cfg.rounds - 1) < 64 <= period.steps_in(cfg.rounds)
+    assert not caplog.text
+    build_configured_strategy(composed("H=4", *given.split()))
+    assert "do not take 1000 local steps; state steps or rounds" in caplog.text
 
 
 def checked(*overrides: str) -> DictConfig:

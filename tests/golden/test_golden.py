@@ -20,7 +20,7 @@ from tests.support.strategies_in_conf import NAMES, strategy_of
 GOLDEN = Path(__file__).parent
 
 
-def run(name: str) -> dict[str, list[float]]:
+def run(name: str, **settings) -> dict[str, list[float]]:
     problem, strategy = least_squares(), strategy_of(name, "lr=0.05")
     model, clients, loss = problem.model(), problem.clients, half_squared_error
     if strategy.mixing.exchanges is not None or strategy.adapters is not None:
@@ -39,6 +39,7 @@ def run(name: str) -> dict[str, list[float]]:
         device="cpu",
         dtype=torch.float64,
         evaluate=Evaluate(clients=False),
+        **settings,
     )
     history = result.history
     return {
@@ -55,4 +56,10 @@ def run(name: str) -> dict[str, list[float]]:
 @pytest.mark.usefixtures("portable_weights")
 @pytest.mark.parametrize("name", NAMES)
 def test_golden(name):
-    check_golden(GOLDEN, name, run(name))
+    clock = fedlocal.Clock(gradients_per_step=1)
+    check_golden(GOLDEN, name, run(name, batch_order="round", clock=clock))
+
+
+@pytest.mark.parametrize("name", ["fedavg", "vrl_sgd", "fedsam", "ditto", "async_local_sgd"])
+def test_golden_with_default_settings(name):
+    check_golden(GOLDEN / "defaults", name, run(name))

@@ -137,8 +137,8 @@ def test_repair_moves_random_examples():
     assert len(splits) == 5
 
 
-def test_repair_deals_the_moved_examples_of_all_donors_to_all_short_clients():
+def test_repair_fills_each_short_client_from_one_donor():
     owners = np.repeat([0, 1], 100)
     split = enforce_min_size(owners, 4, 40, np.random.default_rng(0))
     assert sizes(split).tolist() == [60, 60, 40, 40]
-    assert all(8 <= np.count_nonzero(owners[held]) <= 32 for held in split[2:])
+    assert [set(owners[held]) for held in split[2:]] == [{0}, {1}] and split.num_filled == 2

@@ -17,12 +17,13 @@ from fedlocal.report.selection.unfinished import read_all_runs
 from tests.released import (
     corrected_parts,
     stored_extended_recipes,
+    stored_filled_splits,
     stored_named_clients,
     stored_own_names,
     stored_recipe_sweeps,
     stored_splits,
 )
-from tests.released.stored import ENDS, end_of
+from tests.released.stored import ENDS, SERVE, end_of
 from tests.support.released import find_stored, list_stored
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.run_folders import digests
@@ -45,7 +46,8 @@ def digest_results(folder):
 
 def assert_ends_at(folder, end):
     assert end_of(Path(folder), end) == {
-        key: pytest.approx(value, rel=1e-10) if key in ENDS else value for key, value in end.items()
+        key: pytest.approx(value, rel=1e-10) if value and key in ENDS else value
+        for key, value in end.items()
     }
 
 
@@ -113,6 +115,29 @@ def test_a_run_continues_although_its_command_or_its_files_mean_something_else(h
     for rounds in (2, 3):
         assert cli(f"resume={name}", f"rounds={rounds}").code == 0
     assert_ends_at(name, ends[name])
+
+
+@pytest.mark.parametrize("name", stored_filled_splits.RUNS)
+def test_a_run_keeps_its_split_and_its_clock_and_reports_keep_it_apart(here, cli, name):
+    ends = copy("8fb1f4b/filled_splits", here)
+    settings = *stored_filled_splits.RUNS[name].split(), "batch_order=round", "seed=1"
+
+    def count_groups(rounds):
+        assert cli(*settings, f"rounds={rounds}", f"hydra.run.dir=new{rounds}").code == 0
+        runs, _ = read_all_runs([here / name, here / f"new{rounds}"])
+        return len(build_report(runs, ReportOptions()).groups)
+
+    assert count_groups(1) == (1 if name == "unchanged" else 2)
+    for rounds in (2, 3):
+        assert cli(f"resume={name}", f"rounds={rounds}").code == 0
+    assert_ends_at(name, ends[name])
+    assert count_groups(3) == (1 if name == "unchanged" else 2)
+
+
+def test_nodes_get_the_stored_split(here):
+    ends = copy("8fb1f4b/filled_splits", here)
+    exec(f"{SERVE}serve('{stored_filled_splits.ON_NODES} rounds=3', 'nodes')", {})
+    assert_ends_at("nodes", {"test_loss": ends["filled"]["test_loss"]})
 
 
 def test_a_sweep_continues_with_its_variable_renamed(here, cli):

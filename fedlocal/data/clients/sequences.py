@@ -38,8 +38,10 @@ _MAX_CACHED_CLIENTS = 1 << 14
 
 def check_batch_order(batch_order: Any) -> None:
     """Raise ValueError for an unknown `batch_order`."""
-    if batch_order not in get_args(BatchOrder):
-        raise ValueError(f"batch_order must be round, epoch or replacement, got {batch_order!r}")
+    if batch_order not in ("auto", *get_args(BatchOrder)):
+        raise ValueError(
+            f"batch_order must be auto, round, epoch or replacement, got {batch_order!r}"
+        )
 
 
 @dataclass(eq=False)

@@ -71,7 +71,7 @@ def check_batch_order_for_dp_budget(order: str) -> None:
 
     With any other order the server would choose the batches, which the site must sample itself.
     """
-    if order != "round":
+    if order not in ("auto", "round"):
         raise Declined(
             f"{_BUDGET_RULE_TEXT} admits only batches that the site draws; omit batch_order={order}"
         )

@@ -7,7 +7,7 @@ from fedlocal.report.analysis.comparison_keys import ComparisonKeys, is_given_co
 from fedlocal.report.analysis.final_metrics import FinalResults
 from fedlocal.report.analysis.target import Row, find_first_row_at_target, get_target_metric
 from fedlocal.report.analysis.uncertainty import MetricSample
-from fedlocal.report.overrides import UNFINISHED, is_unfinished
+from fedlocal.report.overrides import UNFINISHED, get_run_setting_text, is_unfinished
 from fedlocal.report.report import Report
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.tabular.ranked_tables import split_report_keys
@@ -55,7 +55,10 @@ def rank_configurations(report: Report) -> Ranking:
     compared, others = split_report_keys(report, rows)
     # An unfinished run is listed beside the finished ones of its condition, and never wins.
     given = [key for key in others if is_given_condition_key(key) and key != UNFINISHED]
-    competing = [*compared, *(key for key in others if key not in given)]
+    # A clock that charges nothing for examples would always favor the largest batch.
+    if not all(get_run_setting_text(run, "clock.seconds_per_example") for run in report.runs):
+        given += [key for key in (*compared, *others) if key == "batch_size"]
+    competing = [key for key in (*compared, *others) if key not in given]
     own_settings = {id(group.runs): group.settings for group in report.groups}
     if report.tuning is not None:
         competing += report.tuning.best_values[0]

@@ -112,6 +112,10 @@ class FittedClock(Clock):
         """Return this clock, whose steps were measured with the run's batch size."""
         return self
 
+    def charge_gradients(self, count: float) -> "FittedClock":
+        """Return this clock, whose steps were measured with all of their gradients."""
+        return self
+
     def seconds(self, record: RoundRecord, seed: int) -> float:
         """Return the predicted duration of a round, without an evaluation."""
         if self.workload is None:

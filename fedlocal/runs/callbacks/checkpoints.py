@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from functools import cached_property
 from pathlib import Path
+from time import monotonic
 
 from fedlocal.rounds.goal import find_budget
 from fedlocal.runs.callbacks.base import Callback, Snapshot
@@ -10,6 +11,8 @@ from fedlocal.runs.checkpoints.checkpoint import Checkpoint, Checkpointing, save
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.trainer import Trainer
 from fedlocal.utils.interrupt import Interrupted
+
+MAX_SECONDS_WITHOUT_CHECKPOINT = 600
 
 
 def has_ended_with_budget(run: Snapshot) -> bool:
@@ -20,6 +23,23 @@ def has_ended_with_budget(run: Snapshot) -> bool:
     """
     has_budget = find_budget(run.trainer.settings.goal) is not None
     return has_budget and run.is_finished and not run.divergence
+
+
+class CheckpointTimer:
+    """Decides when a checkpoint is due: by its round, or after ten minutes without one."""
+
+    def __init__(self, schedule: Checkpointing) -> None:
+        self._schedule = schedule
+        self._last = monotonic()
+
+    def is_due(self, round_index: int) -> bool:
+        """Return whether a checkpoint is due after this round. An interval of 0 saves none."""
+        is_late = monotonic() - self._last >= MAX_SECONDS_WITHOUT_CHECKPOINT
+        return self._schedule.due(round_index) or (is_late and bool(self._schedule.every))
+
+    def restart(self) -> None:
+        """Count the time from now, when a checkpoint has been written."""
+        self._last = monotonic()
 
 
 class Checkpoints(Callback):
@@ -42,15 +62,17 @@ class Checkpoints(Callback):
         """
         self._folder = folder
         self._schedule = schedule
+        self._timer = CheckpointTimer(schedule)
         self._trainer = trainer
         self._pending_signals = held
 
     def on_round(self, run: Snapshot) -> None:
         saves_end = bool(self._schedule.every) and has_ended_with_budget(run)
-        if self._pending_signals or self._schedule.due(run.round) or saves_end:
+        if self._pending_signals or self._timer.is_due(run.round) or saves_end:
             progress = run.compact_progress
             weights = self._trainer.collect_weights(progress.state)
             save_checkpoint(self._folder, Checkpoint(self._identity, progress, weights))
+            self._timer.restart()
 
     @cached_property
     def _identity(self) -> Identity:

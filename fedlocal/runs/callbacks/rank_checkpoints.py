@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedlocal.runs.callbacks.base import Callback, Snapshot
-from fedlocal.runs.callbacks.checkpoints import has_ended_with_budget
+from fedlocal.runs.callbacks.checkpoints import CheckpointTimer, has_ended_with_budget
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.utils.run_layout import CHECKPOINT
@@ -37,7 +37,9 @@ class RankCheckpoints(Callback):
         self._get_signal = flags.add(lambda: pending_signals[0] if pending_signals else 0)
         self._has_folder = flags.add(lambda: has_folder)
         self._has_schedule = flags.add(lambda: has_folder and bool(schedule.every))
-        self._is_due = flags.add(lambda: has_folder and schedule.due(self._next_round))
+        # Only rank 0 reads its time, and the flag carries its decision to the others.
+        self._timer = CheckpointTimer(schedule)
+        self._is_due = flags.add(lambda: has_folder and self._timer.is_due(self._next_round))
 
     def on_start(self, run: Snapshot) -> None:
         self._next_round = run.round + 1
@@ -50,5 +52,6 @@ class RankCheckpoints(Callback):
         if self._is_due() or saves_end or (signal and self._has_folder()):
             checkpoint_folder = None if self._folder is None else self._folder / CHECKPOINT
             self._trainer.save(run.compact_progress, checkpoint_folder)
+            self._timer.restart()
         if signal:
             self.signals.append(signal)

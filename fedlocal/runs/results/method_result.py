@@ -172,7 +172,10 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
         server_state=server_state,  # type: ignore[arg-type]
         clients=_build_final_client_loader(sim, server, progress),
         ledger=Ledger(
-            tuple(progress.records), sim.data.widths, find_smallest_batch_size(sim.data.batch_size)
+            tuple(progress.records),
+            sim.data.widths,
+            find_smallest_batch_size(sim.data.batch_size),
+            sim.method.gradients_per_step,
         ),
         layout=unused,
         executor=progress.executor,

@@ -35,6 +35,7 @@ def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:
     """
     if ledger.examples is not None:
         clock = clock.on_batches(ledger.examples, ledger.batch_size)
+    clock = clock.charge_gradients(ledger.gradients)
     if all(record.regions is None for record in ledger.records):
         return np.cumsum([clock.seconds(record, seed) for record in ledger.records])
     ends = 0.0

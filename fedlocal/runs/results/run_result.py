@@ -81,7 +81,8 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
 
 def _build_ledger(sim: Simulation, progress: Progress) -> Ledger:
     """Return the run's ledger, the log of bytes sent and local steps taken in each round."""
-    return Ledger(tuple(progress.records), sim.widths, find_smallest_batch_size(sim.batch_size))
+    batch_size = find_smallest_batch_size(sim.batch_size)
+    return Ledger(tuple(progress.records), sim.widths, batch_size, sim.step_gradients)
 
 
 def copy_initial_model(sim: Simulation) -> nn.Module:

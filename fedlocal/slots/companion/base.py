@@ -22,10 +22,13 @@ class Companion(Component):
     Attributes:
         reads_all_data: Whether `begin` receives gradients over all of the client's examples.
         second_batch: Whether each local step draws a second mini-batch, for `view.second_gradient`.
+        reads_gradient: Whether the step needs the gradient at the current model. If not, the
+            simulated clock charges only the calls of `view.gradient`.
     """
 
     reads_all_data: ClassVar[bool] = False
     second_batch: ClassVar[bool] = False
+    reads_gradient: ClassVar[bool] = True
 
     @property
     def breaks(self) -> frozenset[Guarantee]:

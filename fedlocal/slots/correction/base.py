@@ -24,11 +24,14 @@ class Correction(Component):
             cohort uploads full-batch gradients at the global model for `combine_gradients`.
         updates_state: Whether `correct` returns (direction, state), with the state for the next
             step.
+        reads_gradient: Whether the step needs the gradient at the current model. If not, the
+            simulated clock charges only the calls of `view.gradient`.
     """
 
     reads_all_data: ClassVar[bool] = False
     needs_gradient_exchange: ClassVar[bool] = False
     updates_state: ClassVar[bool] = False
+    reads_gradient: ClassVar[bool] = True
 
     @property
     def requires(self) -> frozenset[Guarantee]:

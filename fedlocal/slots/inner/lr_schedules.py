@@ -170,6 +170,25 @@ class DecayBySteps(Rate):
         return _compute_decayed_rates(decay, decayed_steps / max(total - decay.after, 1))
 
 
+@dataclass(frozen=True)
+class DecayUntilStep(Rate):
+    """A cosine or linear decay over a number of local steps, in however many rounds they are taken.
+
+    Attributes:
+        decay: The schedule, whose `rounds` is not read.
+        steps: The local steps until the end of the decay.
+    """
+
+    decay: CosineRate | LinearRate
+    steps: int
+
+    def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
+        positions = first_step + _list_schedule_step_offsets(steps, self.decay.by_round)
+        decayed_steps = np.maximum(np.minimum(positions, self.steps - 1) - self.decay.after, 0)
+        progress = decayed_steps / max(self.steps - self.decay.after, 1)
+        return _compute_decayed_rates(self.decay, progress)
+
+
 def _compute_decayed_rates(
     schedule: CosineRate | LinearRate, progress: NDArray[np.float64]
 ) -> NDArray[np.float64]:
@@ -183,9 +202,12 @@ def _compute_decayed_rates(
 def find_lr_decay_end_round(optimizer: InnerOptimiser) -> float:
     """Return the round in which an optimizer's cosine or linear learning rate decay ends.
 
-    The result is infinity if the optimizer has no such schedule.
+    The result is infinity if the optimizer has no such schedule, or one that counts steps.
     """
-    decays = (part for part in walk_fields(optimizer) if isinstance(part, CosineRate | LinearRate))
+    parts = [*walk_fields(optimizer)]
+    if any(isinstance(part, DecayUntilStep) for part in parts):
+        return np.inf
+    decays = (part for part in parts if isinstance(part, CosineRate | LinearRate))
     return min((decay.rounds for decay in decays), default=np.inf)
 
 

@@ -45,7 +45,9 @@ def run(method, batch_size=SIZES, clients=PAIRS, rounds=ROUNDS, layer=nn.Identit
     model = create_model(layer)
     model.tried_once = layer is nn.Identity
     given = model, clients, method, rounds, batch_size
-    return fedlocal.simulate(*given, device="cpu", progress=False, **options)
+    return fedlocal.simulate(
+        *given, device="cpu", progress=False, **{"batch_order": "round"} | options
+    )
 
 
 CASES = {

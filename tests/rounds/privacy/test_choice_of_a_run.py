@@ -55,5 +55,5 @@ def test_a_table_for_a_paper_has_the_line(tmp_path, kind):
     from fedlocal.report.tabular.for_paper import build_paper_tables
 
     report = build_report([run(2.5, 0), run(3.25, 1)], ReportOptions())
-    build_paper_tables(report, ["epsilon"]).write(tmp_path, tmp_path / f"t.{kind}")
+    build_paper_tables(report, ["epsilon"]).results.write(tmp_path / f"t.{kind}")
     assert "an epsilon of 5.75" in (tmp_path / f"t.{kind}").read_text()
