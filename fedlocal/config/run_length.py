@@ -116,7 +116,9 @@ def choose_limits(cfg: DictConfig, method: Strategy | Method) -> tuple[int, int 
 
 def fill_evaluation_interval(cfg: DictConfig, sim: AnySimulation) -> AnySimulation:
     """Return a run that has a goal with an interval that its limit of rounds does not decide."""
-    if not (has_default_interval(cfg) and sim.goal.is_set):
+    # A server builds its run again when it knows the sites' sizes.
+    awaits_sizes = "own" in cfg.dataset and not cfg.dataset.get("sizes")
+    if awaits_sizes or not (has_default_interval(cfg) and sim.goal.is_set):
         return sim
     every = 1
     if sim.goal.target is None or sim.goal.column in (*COST_FIELDS, LOCAL_LOSS):

@@ -110,8 +110,9 @@ def test_a_resume_keeps_the_fitted_schedule_and_its_rounds_replace_the_steps(cli
     outcome = cli("resume=run")
     assert outcome.code == 0 and " keeps " not in outcome.out
     assert cli("resume=run", f"rounds={len(rows) + 2}").code == 0
-    *earlier, _, last = read_rows(Path("run"))
-    assert [row["lr"] for row in earlier] == [row["lr"] for row in rows] and last["lr"] < 1e-3
+    # The round that was cut may be computed again, whole.
+    *earlier, _, _, last = (row["lr"] for row in read_rows(Path("run")))
+    assert earlier == [row["lr"] for row in rows[:-1]] and last < 1e-3
 
 
 @pytest.mark.parametrize(
