@@ -368,8 +368,10 @@ def test_weights_by_examples_are_uniform_for_equal_sizes(problem, lr, period, se
     examples = local_sgd(lr, period, weights="examples")
     assert gap(problem, examples, local_sgd(lr, period, weights="uniform"), **options) < EXACT
     assert gap(problem, fedavg(lr, period), local_sgd(lr, period), **options) < EXACT
-    # 6 examples, batches of 2: an epoch is three steps.
-    assert gap(problem, fedavg(lr, epochs=1), fedavg(lr, period=3), **options) < EXACT
+    # 6 examples, batches of 2: an epoch is three steps. `auto` would choose two different orders.
+    by_epochs, by_steps = fedavg(lr, epochs=1), fedavg(lr, period=3)
+    for order in ("round", "epoch"):
+        assert gap(problem, by_epochs, by_steps, batch_order=order, **options) < EXACT
 
 
 @law

@@ -1,11 +1,14 @@
 """Each file of the gallery equals a plain loop in float64, which shares only the batches' rows."""
 
+from functools import partial
+
 import pytest
 import torch
 from torch import nn
 
 import fedlocal
 import strategies
+from tests.support.methods import problem
 from tests.support.methods.problem import (
     BATCH,
     SEED,
@@ -17,7 +20,6 @@ from tests.support.methods.problem import (
     draw_examples,
     load_example,
     read_column,
-    run,
 )
 
 pytestmark = pytest.mark.extended
@@ -25,6 +27,8 @@ pytestmark = pytest.mark.extended
 LR, H, ROUNDS, K = 0.2, 3, 7, len(SIZES)
 POOL = fedlocal.Clients.of(draw_clients())
 HEADER, NUMBER = 32, 8
+# The order that `POOL.batches` reproduces.
+run = partial(problem.run, batch_order="round")
 
 
 def list_batches(client, round_index):

@@ -86,7 +86,8 @@ def test_whole_batches_are_those_of_fedavg(form, caplog):
             fit(client.model, batches, torch.optim.SGD(client.model.parameters(), self.lr))
             return client.model.state_dict()
 
-    data = convert(form)
+    # The hook takes more batches than it uses, which would move the position in a sequence.
+    data = convert(form) | {"batch_order": "round"}
     data["clients"] = data["clients"][1::2]
     found = run(Epoch(0.1, 4), **data)
     assert_close(found.model.state_dict(), run(fedavg(0.1, 4), **data).model.state_dict())

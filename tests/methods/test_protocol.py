@@ -90,6 +90,7 @@ def test_a_kept_optimizer_equals_a_plain_loop_after_a_resume(kind, tmp_path):
         "resume": tmp_path,
         "checkpoint": fedlocal.Checkpointing(1, keep=True),
         "clip_norm": 0.3,
+        "batch_order": "round",
     }
     for rounds in (1, 3):
         found = run(Keeping(period=H), None, ONE, rounds, inner=kind(RATE), **stored)
@@ -158,7 +159,10 @@ def test_idioms_keep_the_schedule(idiom):
             take_steps(client, client.optimizer(client.new_model(0).parameters()))
         return reply
 
-    found, expected = run(define(train=train), inner=SGD(RATE)), run(strategies.fedavg(RATE, H))
+    # In a sequence that continues across rounds, the second model's batches move the position.
+    order = "round" if idiom == "second_model" else "auto"
+    found = run(define(train=train), inner=SGD(RATE), batch_order=order)
+    expected = run(strategies.fedavg(RATE, H), batch_order=order)
     assert_close(found.params, expected.params)
     assert read_column(found, "lr") == read_column(expected, "lr")
 

@@ -99,7 +99,7 @@ def test_the_context_is_that_of_plain_models(kind, runtime):
     make, personal = MODELS[kind]
     model = plain.seeded(make)
     expected = by_hand(model, clients(), personal)
-    result = ended(model, everything, RUNTIMES[runtime], personal=personal)
+    result = ended(model, everything, RUNTIMES[runtime], personal=personal, batch_order="round")
     found = {name: p.detach() for name, p in result.model.named_parameters() if name in expected}
     assert plain.largest(found, expected) < 1e-12
 

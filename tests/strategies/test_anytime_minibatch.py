@@ -34,7 +34,7 @@ def test_follows_the_paper(mu):
 def test_mini_batches_and_random_speeds():
     clock, seed, size = Clock("exponential", 0.02), 4, 3
     strategy = anytime_minibatch(0.05, 0.08, 30.0, most=6)
-    options = {"clock": clock, "seed": seed, "batch_size": size}
+    options = {"clock": clock, "seed": seed, "batch_size": size, "batch_order": "round"}
     result = simulate(PROBLEM, strategy, ROUNDS, **options)
     pool = Clients.of(PROBLEM.clients)
 

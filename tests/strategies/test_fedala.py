@@ -86,7 +86,9 @@ def test_learns_by_passes_over_mini_batches(runtime, participation, cohort, monk
     monkeypatch.setattr("fedlocal.data.clients.Clients.cohort_batches", draw_first_two)
     problem, options = least_squares(), {"runtime": runtime, "participation": participation}
     with cohort():
-        result = simulate(problem, fedala(0.05, 4, 0.1), 5, batch_size=2, **options)
+        result = simulate(
+            problem, fedala(0.05, 4, 0.1), 5, batch_size=2, batch_order="round", **options
+        )
     shared, last, weights = problem.start, np.zeros((5, 7)), np.ones((5, 7))
     rounds, passes = [0] * 5, set()
 

@@ -24,7 +24,8 @@ pytestmark = pytest.mark.extended
 
 @pytest.mark.parametrize(("probability", "batch_size"), [(None, None), (0.3, 2)])
 def test_marina_follows_the_paper_and_counts_its_full_rounds(probability, batch_size):
-    result = simulate(PROBLEM, marina(RATE, RANDOM, probability), ROUNDS, batch_size=batch_size)
+    strategy = marina(RATE, RANDOM, probability)
+    result = simulate(PROBLEM, strategy, ROUNDS, batch_size=batch_size, batch_order="round")
     tosses = [create_generator(0, Purpose.COIN, 0, t).random() for t in range(1, ROUNDS)]
     coins = [True, *(toss < (probability or 3 / 7) for toss in tosses)]
     assert 1 < sum(coins) < ROUNDS

@@ -55,6 +55,7 @@ def test_follows_the_paper(lite, momentum, server_lr, weights, participation):
         strategy,
         ROUNDS,
         batch_size=BATCH,
+        batch_order="round",
         seed=SEED,
         participation=participation,
     )

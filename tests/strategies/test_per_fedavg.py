@@ -50,7 +50,7 @@ def pairs(client, steps, size, t):
 @pytest.mark.parametrize("size", [1, 5, None])
 def test_follows_the_paper(runtime, form, size):
     strategy = per_fedavg(0.02, 4, 0.05, form)
-    given = {"runtime": runtime, "batch_size": size, "loss": nn.MSELoss()}
+    given = {"runtime": runtime, "batch_size": size, "batch_order": "round", "loss": nn.MSELoss()}
     result = simulate(PROBLEM, strategy, ROUNDS, client_test=PROBLEM.clients, **given)
     shared = PROBLEM.start
     for t in range(ROUNDS):

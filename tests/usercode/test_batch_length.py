@@ -50,7 +50,9 @@ def run(limit: int, runtime: Any, strategy: Any = None, rounds: int = 2, **more:
 
 @pytest.mark.parametrize("limit", sample(LIMITS, 7, keep=["27", "31", "40"]))
 def test_padding_never_changes_the_number_of_examples(limit):
-    loop, vmapped = (run(limit, runtime) for runtime in ("loop", Vmapped(program="direct")))
+    loop, vmapped = (
+        run(limit, runtime, batch_order="round") for runtime in ("loop", Vmapped(program="direct"))
+    )
     wanted = plain.local_sgd(
         plain.seeded(lambda: Centred(limit)), RAGGED, F.cross_entropy, 2, 3, 32, rate=0.1
     )

@@ -235,6 +235,7 @@ def test_resnet18(runtime):
         pairs,
         local_sgd(plain.RATE, 2),
         rounds=1,
+        batch_order="round",
         batch_size=4,
         loss=LOSS,
         runtime=RUNTIMES[runtime],

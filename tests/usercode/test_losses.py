@@ -196,6 +196,7 @@ def trained(case: Case, runtime, pairs: plain.Pairs, evaluate: Evaluate | None =
         pairs,
         local_sgd(case.rate, plain.STEPS),
         rounds=plain.ROUNDS,
+        batch_order="round",
         batch_size=plain.BATCH,
         loss=case.loss,
         runtime=runtime,

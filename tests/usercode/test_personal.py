@@ -77,6 +77,7 @@ def with_personal_head(make: Callable[[], nn.Module], runtime: str, loss: nn.Mod
         clients(),
         local_sgd(plain.RATE, plain.STEPS),
         rounds=plain.ROUNDS,
+        batch_order="round",
         batch_size=plain.BATCH,
         loss=loss,
         runtime=RUNTIMES[runtime],

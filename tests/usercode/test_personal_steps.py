@@ -135,6 +135,7 @@ def test_two_phases_are_fedrep(method, runtime):
         pairs(),
         strategy,
         rounds=ROUNDS,
+        batch_order="round",
         batch_size=BATCH,
         runtime=RUNTIMES[runtime],
         device="cpu",

@@ -99,7 +99,8 @@ def clients() -> plain.Pairs:
 def run(make, runtime, loss=F.cross_entropy, rounds=3, **given):
     return simulate(
         plain.seeded(make), clients(), local_sgd(plain.RATE, plain.STEPS), rounds=rounds,
-        batch_size=plain.BATCH, loss=loss, runtime=runtime, device="cpu", **given,
+        batch_size=plain.BATCH, batch_order="round", loss=loss, runtime=runtime, device="cpu",
+        **given,
     )  # fmt: skip
 
 
@@ -196,7 +197,7 @@ def test_complex_buffers_keep_their_imaginary_part(runtime, dtype):
     real = Turning(rotary()).double()
     expected = plain.local_sgd(real, clients(), F.cross_entropy, rounds=3)
     result = simulate(
-        rotary(), clients(), local_sgd(plain.RATE, plain.STEPS), rounds=3,
+        rotary(), clients(), local_sgd(plain.RATE, plain.STEPS), rounds=3, batch_order="round",
         batch_size=plain.BATCH, runtime=RUNTIMES[runtime], device="cpu", dtype=dtype,
     )  # fmt: skip
     assert result.model.turn.dtype == of_buffer and result.model.last.weight.dtype == dtype

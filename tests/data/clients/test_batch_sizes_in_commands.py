@@ -19,7 +19,8 @@ from tests.support.problems.batch_sizes import BY_BATCH, assert_close, train_pla
 pytestmark = pytest.mark.extended
 
 DATA = "dataset=digits K=3"
-RUN = f"{DATA} H=2 rounds=3 dtype=float64 device=cpu model=mlp model.hidden=[3]"
+ORDER = "batch_order=round"  # That of the plain loop.
+RUN = f"{DATA} {ORDER} H=2 rounds=3 dtype=float64 device=cpu model=mlp model.hidden=[3]"
 
 
 def assert_plain(folder, sizes):
@@ -62,8 +63,9 @@ def test_a_resumed_command_equals_a_plain_loop(cli, summary, here):
 )
 def test_a_resumed_run_on_flower_equals_a_plain_loop(tmp_path, method):
     (lab := Lab(tmp_path)).share_data(DATA)
+    given = f"strategy={method} strategy.weights=batch_size batch_size=[4,8,32] {ORDER}"
     for rounds in (1, 3):
-        lab.run(f"strategy={method} strategy.weights=batch_size batch_size=[4,8,32] {rounds=}")
+        lab.run(f"{given} {rounds=}")
     assert_plain(lab.folder, [4, 8, 32])
 
 

@@ -64,7 +64,9 @@ def test_every_read_draws_its_transforms_as_a_plain_loop_does(kind):
     expected = train_plain_loop(create_sets(kind))
     runs = [(FEDAVG, runtime) for runtime in ("loop", Vmapped(program="recorded"))]
     for strategy, runtime in [*runs, (Method(0.2, 3), "vmapped")]:
-        result = simulate(strategy, create_sets(kind), stream=True, runtime=runtime)
+        result = simulate(
+            strategy, create_sets(kind), stream=True, runtime=runtime, batch_order="round"
+        )
         torch.testing.assert_close(result.params, expected, rtol=0, atol=1e-13)
 
 

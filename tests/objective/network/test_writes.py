@@ -31,7 +31,7 @@ CLIENTS = make_clients()
 def train(model, runtime=TRACED, clients=CLIENTS, rounds=2, steps=3, method=local_sgd, **options):
     return fedlocal.simulate(
         model, clients, method(plain.RATE, steps), rounds, plain.BATCH, F.cross_entropy,
-        runtime=runtime, device="cpu", **options,
+        batch_order="round", runtime=runtime, device="cpu", **options,
     )  # fmt: skip
 
 

@@ -50,6 +50,7 @@ def trained(model: nn.Module, pairs: plain.Pairs, runtime, **given):
         pairs,
         local_sgd(plain.RATE, plain.STEPS),
         **{"rounds": plain.ROUNDS, "batch_size": plain.BATCH, "loss": LOSS} | given,
+        batch_order="round",
         runtime=runtime,
         device="cpu",
     )

@@ -1,6 +1,7 @@
 """Local SGD in plain PyTorch: modules, autograd and deep copies, and nothing of the framework.
 
 What a run has to share with it are the mini-batches; `batches` asks the framework for them.
+They are those of `batch_order="round"`, which the run must state.
 """
 
 from collections.abc import Callable, Sequence
