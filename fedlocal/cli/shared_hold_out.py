@@ -8,6 +8,7 @@ from fedlocal.cli.sweep_jobs import Composer, Job
 from fedlocal.config.arguments import select_value
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import instantiate_group
+from fedlocal.config.target_lookup import locate_target
 
 _KEY = "evaluate.clients"
 # The overrides that choose a method, and so whether it is personalized.
@@ -23,7 +24,7 @@ def share_hold_out(jobs: Sequence[Job], compose: Composer) -> list[list[str]]:
     is_stated = any(override_key(one).endswith(_KEY) for job in jobs for one in job)
     by_method = {
         tuple(one for one in job if override_key(one).split("/")[0] in _METHOD_KEYS): job
-        for job in jobs
+        for job in reversed(jobs)
     }
     holds_out = set[bool | None]()
     if len(by_method) > 1 and not is_stated:
@@ -37,6 +38,8 @@ def _holds_out(cfg: DictConfig) -> bool | None:
     if (stated := select_value(cfg, _KEY)) is not None:
         return stated
     try:
+        # Unlike Hydra, it keeps the warnings of an import for the jobs.
+        locate_target("strategy", cfg.strategy._target_)
         parts = [instantiate_group(key, cfg.get(key)) for key in ("strategy", "mixing")]
     except Exception:
         # The job reports its own error.

@@ -151,7 +151,7 @@ def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
     if differs and not is_budget_goal(cfg.get("goal")):
         log.warning(
             "with %s, the %s rounds that steps and H give do not take %s local steps; state steps"
-            " or rounds", period, cfg.rounds, cfg.steps,
+            " or rounds, and no stop_at_steps", period, cfg.rounds, cfg.steps,
         )  # fmt: skip
 
 

@@ -155,7 +155,7 @@ def _run_locked_job(
     auto_set_thread_count(job.simulation)
     with forward_setup_errors_to_ranks(job.simulation):
         if not (folder / ORIGIN).exists():
-            refuse_other_files(folder, RUN_FILES)
+            refuse_other_files(folder, RUN_FILES, ORIGIN)
         run, record = start_or_resume_job(folder, job, origin, metadata["used"])
     if has_multiple_ranks(job.simulation):
         broadcast_run_start(run, job.callbacks, result_on_all_ranks=False)

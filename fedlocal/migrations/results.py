@@ -197,7 +197,7 @@ def drop_unmet_split_rule(folder: Path, summary: Content) -> Content:
         return summary
     settings = flatten(summary["config"])
     scheme = {key.rpartition(".")[2]: settings[key] for key in settings if key[:10] == "partition."}
-    name = str(scheme["_target_"])
+    name = str(scheme.get("_target_"))
     try:
         with np.load(folder / PARTITION) as file:
             sizes, num_classes = np.diff(file["chunk_offsets"]), file["label_histogram"].shape[1]

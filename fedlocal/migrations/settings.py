@@ -248,7 +248,6 @@ def _migrate_record(record: Content) -> Content:
     is_method_by_epochs = "keeps_models" in settings and settings["batch_order"] == "'epoch'"
     if is_method_by_epochs and parse_release(record["version"]) < (0, 9):
         rules.append("loader_passes")
-    settings[_GRADIENTS] = "1"
     return record | {"settings": settings, "superseded_rules": rules}
 
 
@@ -285,7 +284,8 @@ def complete_first_snapshot(snapshot: Content, sweep_record: Path) -> Content:
 def read_call_settings(folder: Path, load_record: Callable[[Path], Any]) -> Mapping[str, str]:
     """Return the recorded settings in a call's checkpoint folder; before 0.8, two known ones."""
     if (record := load_record(folder)) is not None:
-        return record.settings
+        is_earlier = parse_release(record.version) < (0, 11)
+        return ({_GRADIENTS: "1"} if is_earlier else {}) | record.settings
     return {"batch_order": "'round'", _GRADIENTS: "1"} if (folder / STATE).exists() else {}
 
 

@@ -6,8 +6,6 @@ Up to 0.10, `+NAME=...` could define such a variable, and a sweep stored `${_own
 import re
 from typing import Any
 
-from omegaconf import OmegaConf
-
 Content = dict[str, Any]
 
 _GROUPS = "attack|availability|companion|correction|inner|mixing|outer_rate|privacy|sampling"
@@ -61,5 +59,8 @@ def _rename_variable(stored: Content, addition: re.Match[str]) -> Content:
 
 
 def _parse_value(text: str) -> Any:
+    # A user's own training loop imports this package, and needs no OmegaConf.
+    from omegaconf import OmegaConf
+
     parsed: Any = OmegaConf.to_container(OmegaConf.from_dotlist([f"value={text}"]))
     return parsed["value"]

@@ -57,7 +57,7 @@ def test_seeds_with_different_steps_are_averaged(sweep, here):
 
 def test_the_epochs_of_a_users_method_are_counted(sweep):
     # Each client trains on about 380 examples.
-    line = f"strategy={__name__}.Plain strategy.epochs=1 steps=20 partition=iid"
+    line = f"strategy={__name__}.Plain strategy.epochs=1 rounds=2 partition=iid"
     assert sweep(line) == [8, 8, 8]
 
 

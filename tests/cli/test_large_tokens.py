@@ -284,7 +284,7 @@ def test_metrics_and_class_weights_are_summed_over_parts(cli, here, monkeypatch,
 def test_full_batches_share_the_indices_of_their_clients():
     sim, members = simulation("strategy=scaffold strategy.option=I batch_size=0"), np.arange(3)
     plan = RoundPlan(0, 0, members, members, steps=np.full(3, 5), current=members < 0)
-    work = build_cohort_work(sim, plan)
+    work = build_cohort_work(sim, plan, consumed_batches=0 * members)
     for (held,), batches, whole in zip(
         sim.clients.chunks, work.indices, work.full_batch, strict=True
     ):

@@ -245,7 +245,11 @@ def test_report_over_several_folders(tmp_path, capsys):
     assert table[1]["train_loss"] == "0.123456789"
     assert "2 runs" in capsys.readouterr().out
     kinds = ("csv", "md", "tex")
-    written = {"curves.png", *(f"{table}.{k}" for table in ("summary", "groups") for k in kinds)}
+    written = {
+        ".report.json",
+        "curves.png",
+        *(f"{table}.{k}" for table in ("summary", "groups") for k in kinds),
+    }
     # One key differs, and without a test set there is no accuracy to reach.
     assert {path.name for path in (tmp_path / "out").iterdir()} == written
 

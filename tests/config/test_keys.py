@@ -112,7 +112,7 @@ def test_a_key_that_only_the_name_of_the_folder_reads(cli, here):
         ("+note=baseline", "nothing reads the key note"),
         ("+see=1", "nothing reads the key see"),
         ("+alpha=1", "nothing reads the key alpha (did you mean partition.alpha?)"),
-        ("steps=9", "rounds=2 takes precedence over steps=9"),
+        ("steps=9 stop_at_steps=false", "rounds=2 takes precedence over steps=9"),
         ("uplink=topk strategy=ef_sign_sgd uplink.error_feedback=false", "does nothing"),
     ],
 )

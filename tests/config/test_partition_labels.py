@@ -91,11 +91,11 @@ def test_a_scheme_with_an_argument_bins_keeps_it():
 
 @pytest.mark.extended
 @pytest.mark.parametrize("bins", [None, 5])
-def test_a_table_is_split_by_its_quantiles_only_on_request(here, bins, caplog):
+def test_a_table_is_split_by_its_quantiles(here, bins, caplog):
     table = write_prices(here / "train.csv", 100)
     write_prices(here / "test.csv", 20)
     job = build(compose(f"{PRICES} K=3" + f" partition.bins={bins}" * bool(bins)).cfg)
-    labels = pd.qcut(table.price, bins or 1, labels=False).to_numpy()
+    labels = pd.qcut(table.price, bins or 10, labels=False).to_numpy()
     expected = partitions.dirichlet(labels, 3, seed=0, alpha=0.1, min_size=10)
     assert [*map(list, job.partition)] == [*map(list, expected)]
-    assert ("splits by class" in caplog.text) == (bins is None)
+    assert "splits by class" not in caplog.text

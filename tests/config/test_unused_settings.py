@@ -56,7 +56,7 @@ def trained(cfg, key):
     "line", [*sample([f"strategy={name}" for name in FILES if name != "own"], 30), *GROUPS]
 )
 def test_what_is_not_read_changes_nothing_and_all_else_does(line):
-    cfg = composed("steps=60", "H=4", *line.split())
+    cfg = composed("steps=60", "stop_at_steps=false", "H=4", *line.split())
     for key in INDIRECT_TOP_LEVEL_KEYS:
         other = cfg.copy()
         other[key] = 3 * cfg[key]
@@ -76,7 +76,7 @@ LINES = {
     "strategy=minibatch_sgd H=5": "H=5 has no effect with strategy=minibatch_sgd",
     "strategy=fedavg strategy.epochs=1 rounds=5 H=5": "strategy.epochs=1 takes precedence over H=5",
     "period=epochs rounds=5 H=5": "H=5 has no effect with period=epochs; add period=constant",
-    "rounds=5 steps=50": "rounds=5 takes precedence over steps=50",
+    "rounds=5 steps=50 stop_at_steps=false": "rounds=5 takes precedence over steps=50",
     "strategy=fedavg strategy.epochs=1 strategy.period=5": (
         "strategy.epochs=1 takes precedence over strategy.period=5"
     ),

@@ -27,7 +27,8 @@ def test_a_stored_run_without_a_checkpoint_starts_again_as_a_new_run(ends):  # n
     shutil.rmtree("run/checkpoint")
     serve(RUN, "run")
     kept = load_origin(Path("run")).config
-    serve([*RUN, f"K={kept['K']}", f"partition._target_={kept['partition']['_target_']}"], "new")
+    split = f"K={kept['K']}", f"partition._target_={kept['partition']['_target_']}"
+    serve([*RUN, *split, "batch_order=round"], "new")
     assert end_of(Path("run"), KEYS) == end_of(Path("new"), KEYS)
     written = Path("run/summary.json").read_bytes()
     serve(RUN, "run")

@@ -49,7 +49,7 @@ def test_masked_sums_of_updates_and_gradients(gpu, tmp_path):
     (lab := Lab(tmp_path)).pin_keys()
     lab.run("strategy=mime rounds=2 device=gpu runtime.secure_aggregation=true")
     assert lab.summary()["node_devices"] == [GPU] * 3
-    plain = lab.undisturbed("strategy=mime rounds=2 device=cpu")
+    plain = lab.undisturbed("strategy=mime rounds=2 device=cpu batch_order=round")
     torch.testing.assert_close(lab.weights(), plain, rtol=0, atol=1e-10)
 
 

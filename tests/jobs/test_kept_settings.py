@@ -34,7 +34,11 @@ def begun_before(folder: Path, key: str, lacked: bool) -> None:
     ("given", "setting", "lacked"),
     [
         ("rate=warmup_cosine rate.steps=4 rate.rate.rounds=4", "rate.rate.after=0", True),
-        ("strategy=mime companion=ditto", "companion.momentum=0.9", False),
+        (
+            "strategy=mime companion=ditto clock.gradients_per_step=1",
+            "companion.momentum=0.9",
+            False,
+        ),
     ],
 )
 def test_it_goes_on_as_it_began(cli, here, given, setting, lacked):

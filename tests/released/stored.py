@@ -239,7 +239,7 @@ from torch import nn
 import fedlocal
 from strategies import vrl_sgd
 
-def simulate(rounds, folder):
+def simulate(rounds, folder, **options):
     x = torch.arange(48, dtype=torch.float64).sin().reshape(4, 6, 2)
     model = nn.Linear(2, 3).double()
     with torch.no_grad():
@@ -247,7 +247,8 @@ def simulate(rounds, folder):
         model.bias.zero_()
     clients = [(part, (torch.arange(6) + k) % 3) for k, part in enumerate(x)]
     return fedlocal.simulate(
-        model, clients, vrl_sgd(0.1, 2), rounds, batch_size=2, device="cpu", resume=folder
+        model, clients, vrl_sgd(0.1, 2), rounds, batch_size=2, device="cpu", resume=folder,
+        **options
     )
 """
 # Runs with privacy that are killed after round 6, or 2 if `early`. Checkpoints are due every 4.
@@ -336,12 +337,12 @@ def build_model():
             tensor.copy_(torch.arange(tensor.numel()).reshape(tensor.shape) * 7 % 11 / 8 - 0.5)
     return model
 
-def simulate(name, rounds, folder):
+def simulate(name, rounds, folder, **options):
     x = (torch.arange(96, dtype=torch.float64).square() % 37 / 16 - 1).reshape(4, 12, 2)
     clients = [(part, (torch.arange(12) + k) % 3) for k, part in enumerate(x)]
     return fedlocal.simulate(
         build_model(), clients, rounds=rounds, batch_size=4, device="cpu", resume=folder,
-        **CALLS[name]
+        **CALLS[name], **options
     )
 """
 

@@ -51,7 +51,7 @@ def read_losses(result):
 def test_a_call_of_the_latest_release_continues(name, here):
     copy(name, here / "run")
     simulate = partial(define(stored.SIMULATE_MORE), name.rpartition("/")[2], 6)
-    resumed, new = simulate("run"), simulate(None)
+    resumed, new = simulate("run"), simulate(None, batch_order="round")
     assert resumed.params.tolist() == pytest.approx(new.params.tolist(), rel=1e-10, abs=1e-14)
     assert resumed.history[0]["wall_seconds"] != new.history[0]["wall_seconds"]
 

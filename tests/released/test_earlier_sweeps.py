@@ -52,7 +52,9 @@ def assert_ends_at(folder, end):
 
 
 def assert_equals_a_new_run(cli, job):
-    assert cli(*load_origin(Path(job)).overrides, "hydra.run.dir=new").code == 0
+    assert (
+        cli(*load_origin(Path(job)).overrides, "batch_order=round", "hydra.run.dir=new").code == 0
+    )
     assert_ends_at(job, end_of(Path("new")))
 
 

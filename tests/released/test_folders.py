@@ -175,7 +175,7 @@ def test_a_run_of_0_8_continues_with_its_drift_rate_as_a_stated_setting(here, cl
     shutil.copytree(run, here / "old")
     assert "keeps strategy.drift_rate=1.0" in cli("resume=old", "rounds=15").out
     assert cli("resume=old", "rounds=16").code == 0
-    overrides = load_origin(run).overrides
+    overrides = *load_origin(run).overrides, "batch_order=round"
     assert cli(*overrides, "strategy.drift_rate=1", "hydra.run.dir=stated").code == 0
     assert cli(*overrides, "hydra.run.dir=new").code == 0
     old, stated, new = (end_of(here / name) for name in ("old", "stated", "new"))
@@ -216,7 +216,11 @@ def test_looking_at_a_run_changes_no_byte(stored, cli, monkeypatch, capsys):
 @use_oldest("finished")
 def test_a_finished_run_becomes_longer(stored, cli):
     assert cli("resume=finished", "rounds=5").code == 0
-    whole = (*load_origin(stored / "finished").overrides, "hydra.run.dir=whole")
+    whole = (
+        *load_origin(stored / "finished").overrides,
+        "batch_order=round",
+        "hydra.run.dir=whole",
+    )
     assert cli(*whole).code == 0
     assert end_of(stored / "finished") == pytest.approx(end_of(stored / "whole"), rel=1e-12)
 
@@ -274,7 +278,8 @@ def test_a_report_under_another_clock(stored, monkeypatch, capsys):
 def test_a_run_from_python_goes_on(stored):
     space: dict = {}
     exec(SIMULATE, space)
-    whole, longer = space["simulate"](6, None), space["simulate"](6, "python")
+    whole = space["simulate"](6, None, batch_order="round")
+    longer = space["simulate"](6, "python")
     assert longer.params.tolist() == pytest.approx(whole.params.tolist(), rel=1e-12)
     assert len(longer.history) == 6
 

@@ -14,6 +14,7 @@ from pylatexenc.latex2text import LatexNodes2Text
 from rich.console import Console
 
 from fedlocal.report.command import main as report
+from fedlocal.report.folder import record_requested_file
 from fedlocal.utils import escaping
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
@@ -123,5 +124,6 @@ def test_a_report_removes_the_optional_files_of_an_earlier_one(tmp_path):
     stale = [tmp_path / name for name in ("by_client.csv", "roc.png", "calibration.png")]
     for path in stale:
         path.touch()
+        record_requested_file(tmp_path, path)
     report([str(tmp_path / "runs"), "--out", str(tmp_path)])
     assert not any(path.exists() for path in stale)

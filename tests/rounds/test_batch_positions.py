@@ -151,7 +151,7 @@ def test_a_resumed_run_has_the_same_bits_and_keeps_its_order(kind, tmp_path):
 
 
 def test_refusals_name_the_setting():
-    with pytest.raises(ValueError, match="must be round, epoch or replacement, got 'epochs'"):
+    with pytest.raises(ValueError, match="must be auto, round, epoch or replacement, got 'epochs'"):
         simulate(FEDAVG, "epochs")
     for order in ORDERS:
         with pytest.raises(ValueError, match=f"batch_order={order} cannot apply with privacy=exa"):

@@ -108,7 +108,9 @@ class BatchSequences:
         """Return example indices [steps, b] for a client that has taken `position` batches."""
         pools = self._get_or_create_pools(client)
         if not pools:
-            rows = np.repeat(self.clients.examples(client), 2 if self.smallest_half else 1)
+            held, *others = self.clients.chunks[client]
+            rows = self.clients.examples(client) if others else held
+            rows = np.repeat(rows, 2) if self.smallest_half else rows
             return np.broadcast_to(rows, (steps, len(rows)))
         columns = [
             pool.draw(position, steps, partial(self._create_rng, client, index))

@@ -66,17 +66,6 @@ def read_private_table(data_path: str, limits: Limits) -> Dataset:
         ) from error
 
 
-def check_batch_order_for_dp_budget(order: str) -> None:
-    """Raise Declined unless the `batch_order` setting is "round", as a privacy budget requires.
-
-    With any other order the server would choose the batches, which the site must sample itself.
-    """
-    if order not in ("auto", "round"):
-        raise Declined(
-            f"{_BUDGET_RULE_TEXT} admits only batches that the site draws; omit batch_order={order}"
-        )
-
-
 def check_run_supports_dp_accounting(sim: AnySimulation, table: Dataset, limits: Limits) -> None:
     """Raise Declined unless the site's privacy budget can account for everything the run sends.
 
@@ -84,6 +73,11 @@ def check_run_supports_dp_accounting(sim: AnySimulation, table: Dataset, limits:
     """
     if not (isinstance(sim, Simulation) and isinstance(sim.account, SiteAccount)):
         raise Declined(f"{_BUDGET_RULE_TEXT} admits only DP-SGD; give privacy=example")
+    if sim.batch_order != "round":
+        raise Declined(
+            f"{_BUDGET_RULE_TEXT} admits only batches that the site draws; omit"
+            f" batch_order={sim.batch_order}"
+        )
     if sim.client_test is not None:
         raise Declined(f"{_BUDGET_RULE_TEXT} admits no scores; give evaluate.clients=false")
     if sim.adaptation is not None:

@@ -53,12 +53,12 @@ def refuse_cli_run_folder(folder: Path) -> None:
         raise ValueError(f"{folder} holds a run of the command fedlocal; give another folder")
 
 
-def refuse_other_files(folder: Path, names: Iterable[str]) -> None:
-    """Raise FileRefused if a folder that holds no run has files of these names, which a run has."""
+def refuse_other_files(folder: Path, names: Iterable[str], marker: str) -> None:
+    """Raise FileRefused if a folder has such files of a run. It lacks a run's file `marker`."""
     if others := [name for name in names if (folder / name).exists()]:
         raise FileRefused(
-            f"{folder} holds no run, and the run would replace {', '.join(others)} in it; give"
-            " another folder"
+            f"the run would replace {', '.join(others)} in {folder}, and without {folder / marker}"
+            " these are not the files of a run; give another folder"
         )
 
 

@@ -45,7 +45,7 @@ def prepare_result_folder(folder: Path, model: nn.Module) -> None:
     """
     refuse_cli_run_folder(folder)
     if not any((folder / name).exists() for name in (LEDGER, CHECKPOINT)):
-        refuse_other_files(folder, (METRICS_CSV, CLIENT_SCORES, RECORD, SUMMARY))
+        refuse_other_files(folder, (METRICS_CSV, CLIENT_SCORES, RECORD, SUMMARY), LEDGER)
     folder.mkdir(parents=True, exist_ok=True)
     # Next to a whole model, an adapter is the user's own export.
     had_model = (folder / MODEL).exists() or (folder / CLIENT_MODELS).exists()

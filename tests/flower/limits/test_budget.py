@@ -136,7 +136,7 @@ def test_a_budget_that_changes_during_a_run_applies_at_once(lab, budget, steps):
     ("settings", "reason"),
     [
         ("", "admits only DP-SGD"),
-        ("batch_order=epoch", "omit batch_order=epoch"),
+        ("batch_order=epoch", "admits only DP-SGD"),
         ("privacy=client", "admits only DP-SGD"),
         ("privacy=example privacy.noise=0", "needs a privacy.noise from"),
         (f"{PRIVATE} privacy.clip=1e-30", "needs a privacy.clip from"),

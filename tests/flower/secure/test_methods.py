@@ -31,7 +31,8 @@ def assert_as_plain(lab, overrides, tolerance):
     """Compare the model that a site receives, and the losses."""
     found = []
     for secure in (False, True):
-        run(lab, overrides, f"{secure}-{tolerance}", secure)
+        order = "auto" if secure else "round"
+        run(lab, f"{overrides} batch_order={order}", f"{secure}-{tolerance}", secure)
         files = sorted(lab.model_at("north").rglob("*.safetensors"))
         tensors = [one.ravel() for file in files for _, one in sorted(load_file(file).items())]
         losses = [row["local_loss"] for row in read_rows(lab.folder)]
@@ -110,7 +111,7 @@ def test_flowers_engine_masks_with_throwaway_keys(cli, here):
 
 @pytest.mark.parametrize("name", REFUSED)
 def test_the_other_methods_are_refused(name):
-    sim = build(compose(f"strategy={name} K=4 dataset=synthetic").cfg).simulation
+    sim = build(compose(f"strategy={name} K=4 dataset=synthetic batch_order=round").cfg).simulation
     with pytest.raises(ConfigError, match=r"is refused: .*(each client|compresses updates)"):
         check_supports_secure_aggregation(sim)
 

@@ -206,6 +206,7 @@ def test_a_report_leaves_the_checksums_of_a_run_valid(tmp_path, monkeypatch, cap
     for number in (0, 1):
         folder = run_folder(tmp_path / str(number), f"H={number + 1}")
         (folder / "curves.png").write_text("as the run drew it")
+        (folder / "origin.json").write_text('{"overrides": []}')
         write_checksums(folder, {})
     before = {path: path.read_bytes() for path in tmp_path.glob("?/*")}
     report(["0", "1", "--table", "t.md"])

@@ -98,10 +98,10 @@ def test_the_last_line_runs_the_winner_on_the_reported_link(cli, here, show):
     program, *arguments = shlex.split(printed.splitlines()[-1])
     assert program == "fedlocal" and not any("seed" in one for one in arguments)
     assert cli(*arguments, "hydra.run.dir=again").code == 0
-    again, first = (json.loads((here / x / "summary.json").read_text()) for x in ("again", "s/2"))
+    again, first = (json.loads((here / x / "summary.json").read_text()) for x in ("again", "s/6"))
     assert again["params_sha256"] == first["params_sha256"]
     replayed = csv.DictReader((here / "s-replayed/summary.csv").read_text().splitlines())
-    seconds = [*replayed][2]["sim_seconds"]
+    seconds = [*replayed][6]["sim_seconds"]
     assert again["sim_seconds_to_target"] == pytest.approx(float(seconds))
 
 

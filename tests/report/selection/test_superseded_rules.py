@@ -79,7 +79,8 @@ def test_an_ordinary_sweep_does_not_mention_the_rules(tmp_path):
 @pytest.mark.parametrize("method", ["vrl_sgd", "scaffold"])
 def test_unaffected_runs_pool_although_the_old_one_lacks_keys(tmp_path, method):
     strategy = {"_target_": f"strategies.{method}"}
-    old = method_folder(tmp_path, method, "seed=0", config={"strategy": strategy})
+    config = {"strategy": strategy, "partition": {"_target_": "partitions.iid"}}
+    old = method_folder(tmp_path, method, "seed=0", config=config)
     amended(old, format=7, versions={"fedlocal": "0.8.0"})
     summary = json.loads((old / "summary.json").read_text())
     new = upgrade("summary", summary, old)["config"] | {"strategy": strategy | {"drift_rate": None}}
@@ -98,7 +99,7 @@ def test_a_stored_run_pools_with_a_new_seed_unless_a_rule_concerns_it(cli, here,
     shutil.copytree(find_stored(name).parents[1], here, dirs_exist_ok=True)
     overrides = json.loads((here / "sweep/0/origin.json").read_text())["overrides"]
     settings = [one for one in overrides if not one.startswith("seed=")]
-    assert cli(*settings, "seed=1", "hydra.run.dir=new").code == 0
+    assert cli(*settings, "seed=1", "batch_order=round", "hydra.run.dir=new").code == 0
     groups = build_report(read_runs([here / "sweep/0", here / "new"]), ReportOptions()).groups
     assert sorted(group.settings.get("superseded_rules") for group in groups) == rules
 
@@ -108,7 +109,7 @@ def test_a_stored_run_pools_with_a_new_seed_unless_a_rule_concerns_it(cli, here,
     [
         ("20b5654/copied_tests/sweep/1", ["copied_tests"]),
         ("20b5654/folders/unfinished/compressed_drift", []),
-        ("ffc7e1d/folders/unfinished/unequal_copies", ["batch_cap"]),
+        ("ffc7e1d/folders/unfinished/unequal_copies", ["batch_cap", "split"]),
         ("ffc7e1d/folders/interrupted", []),
     ],
 )

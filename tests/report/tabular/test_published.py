@@ -159,7 +159,7 @@ def test_a_short_run_that_is_extended_follows_the_protocol(cli, recipe):
     ("typed", "changed"),
     [
         ("seed=7 device=cpu runtime=loop name=x checkpoint.every=1 partition.seed=3", []),
-        ("K=3 strategy.lr=0.1 steps=5 model=logistic", []),
+        ("K=3 strategy.lr=0.1 steps=5 stop_at_steps=false model=logistic", []),
         ("strategy=fedprox lr=0.05", []),
         ("strategy=fedprox lr=0.1", ["lr=0.1"]),
         ("rounds=200", ["rounds=200"]),

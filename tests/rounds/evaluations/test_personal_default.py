@@ -59,7 +59,7 @@ def test_what_is_measured_by_default(overrides, clients, metric):
 
 
 def test_the_clients_have_the_accuracy_of_their_own_models():
-    sim = simulation(f"{HEAD} {CLIENTS} goal.patience=9")
+    sim = simulation(f"{HEAD} {CLIENTS} goal.patience=9 evaluate.every=1")
     progress = run_to_completion(sim, initial_progress(sim))
     result, row = build_run_result(sim, progress), progress.history[-1]
     x, y, held = sim.client_test

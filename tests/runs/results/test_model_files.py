@@ -35,6 +35,7 @@ TRAIN, TEST, K = slice(120), slice(120, None), 3
 RUN = (
     "dataset=npz", "dataset.path=data.npz", "model=own", "model._target_=mine.Net", f"K={K}", "H=2",
     "rounds=3", "batch_size=8", "lr=0.5", "partition=iid", "runtime=loop", "evaluate.clients=true",
+    "batch_order=round",
 )  # fmt: skip
 # The round with the largest loss is not the last.
 BEST = "checkpoint.best=test_loss", "checkpoint.mode=max"
@@ -89,7 +90,7 @@ def assert_reproduced(folder):
         "strategy=ditto",
         "strategy=fine_tuned",
         "downlink=qsgd",
-        "goal.patience=1 goal.min_change=1",
+        "goal.patience=1 goal.min_change=1 evaluate.every=1",
         f"strategy=d_psgd {NO_NORM}",
         f"strategy=easgd {NO_NORM}",
         pytest.param(f"strategy=ifca {NO_NORM}", marks=pytest.mark.slow),
