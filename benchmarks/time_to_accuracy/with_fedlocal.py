@@ -100,6 +100,7 @@ class FedlocalTraining(Training):
             BATCH_SIZE,
             seed=self.seed,
             runtime="distributed",
+            batch_order="round",
             device="cpu",
             evaluate=fedlocal.Evaluate(every, train_examples=BATCH_SIZE),
             progress=False,
