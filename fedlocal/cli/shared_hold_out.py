@@ -1,6 +1,7 @@
-"""Let all jobs of a sweep hold out clients' test examples if one of its methods does."""
+"""Let all jobs of a sweep hold out clients' test examples, and aim at them, if one method does."""
 
 from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from omegaconf import DictConfig
 
@@ -10,40 +11,72 @@ from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.target_lookup import locate_target
 
-_KEY = "evaluate.clients"
+_CLIENTS, _METRIC = "evaluate.clients", "goal.metric"
+_CLIENT_ACCURACY = "client_accuracy_mean"
 # The overrides that choose a method, and so whether it is personalized.
-_METHOD_KEYS = ("strategy", "strategy._target_", "companion", "mixing", "experiment")
+_METHOD_KEYS = (
+    "strategy", "strategy._target_", "companion", "mixing", "experiment", "model.personal",
+    "model.buffers",
+)  # fmt: skip
+
+
+class _Scores(NamedTuple):
+    """What a job would score on its own.
+
+    Attributes:
+        holds_out: Whether it scores its clients; None if it does not, and no setting says so.
+        aims_at_clients: Whether its goal is on their accuracy; None without a target or patience.
+    """
+
+    holds_out: bool | None
+    aims_at_clients: bool | None
 
 
 def share_hold_out(jobs: Sequence[Job], compose: Composer) -> list[list[str]]:
-    """Return the jobs with `evaluate.clients=true`, if only some of them would score their clients.
+    """Return the jobs with the scoring of their personalized methods, if others would lack it.
 
-    Otherwise the methods would be compared on different numbers of training examples. A stated
-    `evaluate.clients` stays as it is.
+    Otherwise the methods would train on different numbers of examples, and stop at targets of
+    different metrics. A stated `evaluate.clients` or `goal.metric` stays as it is.
     """
-    is_stated = any(override_key(one).endswith(_KEY) for job in jobs for one in job)
     by_method = {
         tuple(one for one in job if override_key(one).split("/")[0] in _METHOD_KEYS): job
         for job in reversed(jobs)
     }
-    holds_out = set[bool | None]()
-    if len(by_method) > 1 and not is_stated:
-        holds_out = {_holds_out(cfg) for cfg in map(compose, by_method.values()) if cfg}
-    added = [f"{_KEY}=true"] if holds_out == {True, None} else []
+    configs = map(compose, by_method.values()) if len(by_method) > 1 else ()
+    scores = [_find_scores(cfg) for cfg in configs if cfg]
+    holds_out = {one.holds_out for one in scores}
+    added = list[str]()
+    if holds_out == {True, None} and not _is_stated(_CLIENTS, jobs):
+        added.append(f"{_CLIENTS}=true")
+    has_mixed_goals = {one.aims_at_clients for one in scores} >= {True, False}
+    if has_mixed_goals and (added or holds_out == {True}) and not _is_stated(_METRIC, jobs):
+        added.append(f"{_METRIC}={_CLIENT_ACCURACY}")
     return [[*job, *added] for job in jobs]
 
 
-def _holds_out(cfg: DictConfig) -> bool | None:
-    """Return whether a job scores its clients; None if it does not, and no setting says so."""
-    if (stated := select_value(cfg, _KEY)) is not None:
-        return stated
+def _is_stated(key: str, jobs: Sequence[Job]) -> bool:
+    return any(override_key(one).endswith(key) for job in jobs for one in job)
+
+
+def _find_scores(cfg: DictConfig) -> _Scores:
+    parts = _build_method_parts(cfg)
+    companion = select_value(cfg, "companion._target_")
+    has_companion = companion is not None and not companion.endswith(".nothing")
+    has_companion |= any(getattr(part, "companion", None) is not None for part in parts)
+    suits_clients = has_companion or any(getattr(part, "suits_clients", False) for part in parts)
+    stated, metric = select_value(cfg, _CLIENTS), select_value(cfg, _METRIC)
+    aims = metric == _CLIENT_ACCURACY if metric else has_companion and not cfg.get("privacy")
+    has_goal = any(select_value(cfg, f"goal.{key}") is not None for key in ("target", "patience"))
+    return _Scores(
+        (suits_clients or None) if stated is None else stated, aims if has_goal else None
+    )
+
+
+def _build_method_parts(cfg: DictConfig) -> list[Any]:
     try:
         # Unlike Hydra, it keeps the warnings of an import for the jobs.
         locate_target("strategy", cfg.strategy._target_)
-        parts = [instantiate_group(key, cfg.get(key)) for key in ("strategy", "mixing")]
+        return [instantiate_group(key, cfg.get(key)) for key in ("strategy", "mixing")]
     except Exception:
         # The job reports its own error.
-        return None
-    companion = select_value(cfg, "companion._target_")
-    has_companion = companion is not None and not companion.endswith(".nothing")
-    return has_companion or any(getattr(part, "suits_clients", False) for part in parts) or None
+        return []

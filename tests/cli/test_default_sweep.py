@@ -128,6 +128,24 @@ def test_all_methods_hold_out_examples_if_one_does(cli, methods, is_shared):
     assert cli("resume=sweep").out.count("(finished before)") == 2
 
 
+@pytest.mark.parametrize(
+    ("methods", "metric"),
+    [
+        ("strategy=fedavg,ditto", "client_accuracy_mean"),
+        ("strategy=fedavg,fedper evaluate.clients=true", "client_accuracy_mean"),
+        ("strategy=fedlocal.Method,ditto", "client_accuracy_mean"),
+        ("strategy=fedavg,ditto goal.metric=test_accuracy", "test_accuracy"),
+        ("strategy=fedavg,ifca", "test_accuracy"),
+    ],
+)
+def test_all_methods_aim_at_one_metric(cli, methods, metric):
+    given = "K=4", "rounds=2", "goal.target=0.5", "hydra.sweep.dir=sweep"
+    outcome = cli("-m", *given, *methods.split())
+    summaries = (json.loads(Path(f"sweep/{job}/summary.json").read_text()) for job in "01")
+    assert outcome.code == 0 and {one["config"]["goal"]["metric"] for one in summaries} == {metric}
+    assert cli("resume=sweep").out.count("(finished before)") == 2
+
+
 def test_the_opening_lines_say_how_many_clients_were_filled(cli):
     outcome = cli("K=64", "partition.alpha=0.001", "rounds=1", "model=logistic")
     labels = build(compose("").cfg).labels
