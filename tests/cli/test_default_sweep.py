@@ -146,6 +146,11 @@ def test_all_methods_aim_at_one_metric(cli, methods, metric):
     assert cli("resume=sweep").out.count("(finished before)") == 2
 
 
+def test_the_ranking_says_that_a_step_costs_its_gradients(cli):
+    given = "strategy=fedavg,fedsam", "model=logistic", "K=4", "goal.target=0.5"
+    assert "10 ms per step; a step with 2 gradients counts" in cli("-m", *given).out
+
+
 def test_the_opening_lines_say_how_many_clients_were_filled(cli):
     outcome = cli("K=64", "partition.alpha=0.001", "rounds=1", "model=logistic")
     labels = build(compose("").cfg).labels

@@ -19,6 +19,7 @@ from fedlocal.rounds.cohort import restrict_plan_members
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.ranks import outboxes, training, transfers
 from fedlocal.runs import rank_start, rank_trainer, slot_trainer
+from fedlocal.runs.callbacks import checkpoints
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runtime import Distributed
 from fedlocal.runtime.rendezvous import set_up_ranks
@@ -89,6 +90,35 @@ def count_cases():
 def test_an_ordinary_round_waits_once(size, tmp_path):
     expected = {name: (waits, sums) for name, (_, waits, sums) in CASES.items()}
     assert on_ranks(size, tmp_path, count_cases) == [expected] * size
+
+
+def list_checkpoints_with_a_slow_clock(slow_rank):
+    """Return the rounds that this rank saves, if each takes four minutes on `slow_rank` alone."""
+    minutes, saved = [0], []
+    save = rank_trainer.RankTrainer.save
+
+    def pass_time(_):
+        minutes[0] += 4 * (dist.get_rank() == slow_rank)
+
+    def record_and_save(self, progress, folder):
+        saved.append(len(progress.history))
+        save(self, progress, folder)
+
+    case = {"strategy": FEDAVG, "rounds": 9, "checkpoint": Checkpointing(every=100)}
+    with (
+        patch.object(checkpoints, "monotonic", lambda: 60 * minutes[0]),
+        patch.object(rank_trainer.RankTrainer, "save", record_and_save),
+    ):
+        simulate(case | {"resume": f"run{slow_rank}"}, on_round=pass_time)
+    return saved
+
+
+def list_timed_checkpoints():
+    return [list_checkpoints_with_a_slow_clock(rank) for rank in (0, 1)]
+
+
+def test_the_time_of_rank_0_decides_on_a_checkpoint(tmp_path):
+    assert on_ranks(2, tmp_path, list_timed_checkpoints) == [[[4, 8], []]] * 2
 
 
 def spoil_second_round(num_members):

@@ -8,6 +8,7 @@ from typing import Any
 
 from fedlocal.migrations import read_stored
 from fedlocal.report.analysis.measured_seconds import has_measured_seconds
+from fedlocal.report.analysis.retimed import read_ledger
 from fedlocal.report.runs import FinishedRun
 from fedlocal.runs.record.record import load_record
 
@@ -33,7 +34,21 @@ def describe_clock(runs: Sequence[FinishedRun]) -> str:
         if text := " or ".join(filter(None, values)):
             terms.append(template.format(text))
     sources = ", or ".join(dict.fromkeys(source for _, source in clocks)) or "unknown"
-    return f"Clock: {'; '.join(filter(None, [', '.join(terms), sources]))}."
+    parts = ", ".join(terms), _describe_gradients(runs), sources
+    return f"Clock: {'; '.join(filter(None, parts))}."
+
+
+def _describe_gradients(runs: Sequence[FinishedRun]) -> str:
+    """Return a phrase on the steps that an assumed clock charges several times; "" for none."""
+    counts = set[float]()
+    # One run stands for those of its method.
+    for run in {str(run.summary.get("choices", run.label)): run for run in runs}.values():
+        clock, source = _read_clock(run)
+        with suppress(OSError, ValueError):
+            if _ASSUMED in source:
+                counts.add(clock.get("gradients_per_step") or read_ledger(run).gradients)
+    several = " or ".join(f"{count:g}" for count in sorted(counts - {1}))
+    return several and f"a step with {several} gradients counts as that many"
 
 
 def _read_clock(run: FinishedRun) -> tuple[dict[str, Any], str]:
