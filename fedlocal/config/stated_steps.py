@@ -41,7 +41,7 @@ def resolve_stop_at_steps(
     has_own_files = any(one.provider == "command-line" for one in sources)
     if has_own_files or may_have_replaced_components(cfg, applied):
         layers[:0] = [
-            file.settings | ({"steps": None} if file.path == "config" else {})
+            {**file.settings, "steps": None} if file.path == "config" else file.settings
             for file in read_files()
         ]
     steps = [at for at, layer in enumerate(layers) if layer.get("steps") is not None]

@@ -68,7 +68,7 @@ EXPERIMENTS = {
         y=SECONDS,
         columns=(SECONDS, "local_steps"),
         findings=SAVES_TIME,
-        arguments=f"goal.stop=true evaluate.every=1 {SIX_SEEDS}",
+        arguments=f"goal.stop=true {SIX_SEEDS}",
     ),
     "easgd_alpha": Experiment(
         x="strategy.alpha",
