@@ -21,7 +21,15 @@ from fedlocal.runtime.tracing.poolings import POOLINGS
 aten = torch.ops.aten
 
 # Parts of the names of kernels that need contiguous tensors, or only a last axis without gaps.
-_CONTIGUOUS_KERNELS = ("rnn_layer", "nll_loss2d", "pdist", "cdist", "weight_norm", "pool3d")
+_CONTIGUOUS_KERNELS = (
+    "rnn_layer",
+    "run_lstm",
+    "nll_loss2d",
+    "pdist",
+    "cdist",
+    "weight_norm",
+    "pool3d",
+)
 _DENSE_ROW_KERNELS = ("scaled_dot_product", "view_as_complex")
 # These factorize the transpose of a contiguous matrix, and their traced gradients rely on that.
 _DETERMINANTS = ("linalg_det", "linalg_slogdet")
