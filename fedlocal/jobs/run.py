@@ -47,7 +47,7 @@ from fedlocal.utils.busy_files import delete_file, delete_folder
 from fedlocal.utils.determinism import use_cudnn_determinism
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import lock_folder
-from fedlocal.utils.interrupt import Interrupted, defer_signals
+from fedlocal.utils.interrupt import WARNING_SECONDS, Interrupted, defer_signals
 from fedlocal.utils.rank_error import RankError
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_layout import (
@@ -236,8 +236,10 @@ def check_torchrun_runtime(job: Job) -> None:
         )
 
 
-def run_follower_rank(job: Job) -> None:
+def run_follower_rank(job: Job, warning_seconds: float = WARNING_SECONDS) -> None:
     """Run a job on a rank other than 0; rank 0 writes all files and sends the initial state.
+
+    `warning_seconds` is the time from a scheduler's signal to the end of the job.
 
     Raises:
         ConfigError: The run has one process, or rank 0 cannot start it.
@@ -250,7 +252,7 @@ def run_follower_rank(job: Job) -> None:
     with (
         use_cudnn_determinism(job.deterministic),
         prefetch_worker_scope(),
-        defer_signals() as pending_signals,
+        defer_signals(warning_seconds=warning_seconds) as pending_signals,
     ):
         try:
             run = receive_run_start(job.strategy_simulation, checks, result_on_all_ranks=False)

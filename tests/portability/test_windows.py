@@ -56,6 +56,7 @@ GUARDED = {
     "fedlocal/rounds/ranks/state_file.py": "hasattr",
     "fedlocal/tracking/mlflow.py": "hasattr",
     "fedlocal/utils/folder_lock.py": "Windows locks with msvcrt",
+    "fedlocal/utils/interrupt.py": "only after SIGUSR1 or SIGUSR2, which Windows lacks",
     "fedlocal/utils/memory.py": "ImportError, and the test for glibc",
     "fedlocal/utils/run_warnings.py": "registers its fork hooks only outside Windows",
 }

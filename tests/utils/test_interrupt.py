@@ -1,6 +1,8 @@
 """Signals that arrive during a round: noted first, and then passed on to who listens to them."""
 
 import signal
+import threading
+import time
 
 import pytest
 
@@ -37,3 +39,23 @@ def test_the_second_signal_ends_at_once():
     with pytest.raises(KeyboardInterrupt), defer_signals():
         signal.raise_signal(signal.SIGTERM)
         signal.raise_signal(signal.SIGINT)
+
+
+def test_a_round_that_outlasts_half_of_the_warning_is_abandoned(heard):
+    with pytest.raises(KeyboardInterrupt), defer_signals(warning_seconds=0.1):
+        signal.raise_signal(signal.SIGUSR2)
+        try:
+            time.sleep(600)
+        finally:
+            # Before any cleanup, which may take longer than the scheduler waits.
+            assert heard == [signal.SIGUSR2]
+    assert heard == [signal.SIGUSR2]
+
+
+def test_a_round_that_ends_in_time_leaves_no_timer(heard):
+    before = {*threading.enumerate()}
+    with defer_signals(warning_seconds=600):
+        signal.raise_signal(signal.SIGUSR2)
+        (timer,) = {*threading.enumerate()} - before
+    timer.join(60)
+    assert not timer.is_alive() and heard == [signal.SIGUSR2]
