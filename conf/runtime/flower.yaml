@@ -3,12 +3,12 @@ supernodes: 2           # number of SuperNodes; each runs K / supernodes clients
 cpus: 1                 # CPU cores per SuperNode
 # GPUs per SuperNode; with 0.5, two SuperNodes share a GPU; null divides `device` equally.
 gpus: null
-# Time limit of a SuperNode in a round; after it, the SuperNode's clients count as absent.
-timeout_seconds: 600
+# Time limit of a SuperNode's reply; null is no limit on the engine, and 600 in a deployment.
+timeout_seconds: null
 # Maximum wait for SuperNodes that the run needs; then the run fails and can be resumed.
 patience_seconds: 600
-# SuperNodes needed to start and to count a round; null starts with all and continues with one.
-# With null, a lasting fault of a SuperNode, such as a damaged file, stops the run.
+# SuperNodes needed to start and to count a round; null needs all. A number lets the run go on
+# without missing or failing SuperNodes.
 min_nodes: null
 # Mask the updates, so that the server learns only their sum; needs at least 3 SuperNodes.
 secure_aggregation: false

@@ -1,6 +1,5 @@
 """Read the weights of the global model from the checkpoint in a run folder, without the run."""
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -26,6 +25,7 @@ from fedlocal.objective.options import ModelOptions
 from fedlocal.objective.training_copy import copy_model_for_training
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint, read_checkpoint_file
 from fedlocal.runs.checkpoints.global_weights import select_state_dict_entries
+from fedlocal.runs.checkpoints.journal import join_history
 from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import CHECKPOINT, MODEL, ORIGIN
 from fedlocal.utils.run_warnings import get_logger
@@ -73,7 +73,7 @@ class StoredWeights:
     @property
     def history(self) -> list[dict[str, Any]]:
         """A row of metrics for each round up to the checkpoint."""
-        return json.loads(self.content["history"])
+        return join_history(self.content["entries"])
 
     @property
     def needs_model(self) -> bool:

@@ -44,7 +44,8 @@ class Engine(Protocol):
     ) -> list[Row]:
         """Run the job, store its results in `folder`, and return each round's metrics.
 
-        `about` has the run's name, overrides and configuration; `sweep` names its sweep, if any.
+        `about` has the run's name, overrides and configuration; under "composed" it may have the
+        pickled `ComposedConfig` from before the build. `sweep` names its sweep, if any.
         """
         ...
 

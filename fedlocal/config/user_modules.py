@@ -114,17 +114,20 @@ def unload_user_modules(target: str) -> dict[str, ModuleType]:
     return _unload_modules(names)
 
 
-def forget_user_modules(kept_packages: Collection[str]) -> list[str]:
+def forget_user_modules(kept_packages: Collection[str], known: Collection[str] = ()) -> list[str]:
     """Unload all Python files of the user's, also those that no configuration has imported.
 
     Args:
         kept_packages: Top-level packages that stay, since the program itself uses them.
             Packages with compiled code stay too, since that cannot be loaded twice.
+        known: Modules that stay. They are examined only if their package has gained a module.
 
     Returns:
         The names of the unloaded modules.
     """
-    files = {name: file for name in [*sys.modules] if (file := _find_external_module_file(name))}
+    grown = {get_top_level_package(name) for name in [*sys.modules] if name not in known}
+    examined = [name for name in [*sys.modules] if get_top_level_package(name) in grown]
+    files = {name: file for name in examined if (file := _find_external_module_file(name))}
     kept = {*kept_packages, *_list_compiled_packages(files)}
     own = {name for name, file in files.items() if is_user_file(file) and not is_core_library(name)}
     own = {name for name in own if get_top_level_package(name) not in kept}

@@ -9,7 +9,7 @@ import re
 import sys
 import traceback
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
 
 import tomli_w
@@ -24,6 +24,8 @@ CLIENT_APP = "fedlocal.flower.client_app:app"
 END_MARKER_VARIABLE = "FEDLOCAL_RUN"
 # Printed after that value by a ServerApp that waits for its launcher.
 PAUSED = "paused"
+# Environment variable with the path of the named pipe from which the launcher reads that output.
+OUTPUT_VARIABLE = "FEDLOCAL_OUTPUT"
 
 # Both import lazily: Ray starts meanwhile, and its actors receive the class by reference.
 SERVER_MODULE_TEMPLATE = """\
@@ -130,6 +132,22 @@ def announce_end() -> Iterator[None]:
     finally:
         if END_MARKER_VARIABLE in os.environ:
             _print_after_marker(" ".join(outcome.split()))
+
+
+@contextmanager
+def print_to_launcher() -> Iterator[None]:
+    """Send the block's output straight to a launcher, if any; Flower's log takes up to a second."""
+    if OUTPUT_VARIABLE not in os.environ:
+        yield
+        return
+    with (
+        open(
+            os.environ[OUTPUT_VARIABLE], "w", buffering=1, encoding="utf-8", errors="replace"
+        ) as pipe,
+        redirect_stdout(pipe),
+        redirect_stderr(pipe),
+    ):
+        yield
 
 
 def announce_pause() -> None:

@@ -10,14 +10,17 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from subprocess import PIPE, STDOUT, Popen
+from subprocess import STDOUT, Popen
+from threading import Thread
+from typing import BinaryIO
 
 import psutil
 import tomli_w
 
-from fedlocal.flower.app_bundle import END_MARKER_VARIABLE, PAUSED
+from fedlocal.flower.app_bundle import END_MARKER_VARIABLE, OUTPUT_VARIABLE, PAUSED
 from fedlocal.flower.isolation import build_isolated_env, create_flower_home, find_free_port
 from fedlocal.flower.process_groups import open_subprocess_group
 
@@ -39,6 +42,9 @@ FAST_POLLS_ENV = {"FEDLOCAL_POLL_SECONDS": "0.01"}
 # Error text of Ray when its start takes more than 30 seconds, which no setting changes.
 RAY_TIMEOUT_TEXT = "The current node timed out during startup"
 
+# Outcome of a run whose ServerApp has reported none.
+_ENDED = "failed: its processes have ended before the ServerApp did"
+
 ANSI_COLOR = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -51,6 +57,10 @@ class TooBusy(EngineError):
 
     Unlike other engine errors, it has a one-line message without the log.
     """
+
+
+class EngineEnded(EngineError):
+    """Raised if the engine's processes end under the ServerApp, as after a kill or a long pause."""
 
 
 class _PortTaken(EngineError):
@@ -191,7 +201,9 @@ def _run_app_once(app: Path, engine: Engine, on_line: Callable[[str], None]) -> 
     home = create_flower_home()
     port = find_free_port()
     mark = secrets.token_hex(8)
-    env = build_isolated_env(home) | {END_MARKER_VARIABLE: mark} | FAST_POLLS_ENV
+    pipe = home / "output"
+    env = build_isolated_env(home) | FAST_POLLS_ENV
+    env |= {END_MARKER_VARIABLE: mark, OUTPUT_VARIABLE: str(pipe)}
     if isinstance(engine, PlacedEngine):
         env |= engine.environment
     connection = {"address": f"127.0.0.1:{port}", "insecure": True}
@@ -205,9 +217,20 @@ def _run_app_once(app: Path, engine: Engine, on_line: Callable[[str], None]) -> 
         link = start(_build_superlink_command(port), **options)
         _await_superlink(link, port, home / "engine.log")
         start(_build_superexec_command(port), **options)
-        run = start(_build_flwr_run_command(app, engine), **options | {"stdout": PIPE})
-        assert run.stdout
-        yield from _follow_run_output(run.stdout, mark, on_line)
+        os.mkfifo(pipe)
+        # For reading and writing, so that opening waits for no writer.
+        with open(os.open(pipe, os.O_RDWR), encoding="utf-8", errors="replace") as output:
+            run = start(_build_flwr_run_command(app, engine), **options | {"stdout": output})
+            writer = open(pipe, "wb", buffering=0)
+            Thread(target=_report_exit, args=(run, writer, mark), daemon=True).start()
+            yield from _follow_run_output(output, mark, on_line)
+
+
+def _report_exit(run: Popen[str], pipe: BinaryIO, end_marker: str) -> None:
+    """End the run's output when `flwr run` exits, which the ServerApp's process may outlive."""
+    with pipe, suppress(BrokenPipeError):
+        run.wait()
+        pipe.write(f"{end_marker} {_ENDED}\n".encode())
 
 
 def _build_superlink_command(port: int) -> list[str]:
@@ -274,10 +297,10 @@ def _follow_run_output(
 
     Raises:
         TooBusy: The output says that Ray did not start in time.
-        EngineError: The outcome is missing, or is not "completed".
+        EngineError: The outcome is not "completed"; `EngineEnded` if there is none.
     """
     tail: deque[str] = deque(maxlen=LOG_TAIL_LINES)
-    outcome = "failed: its processes have ended before the ServerApp did"
+    outcome = _ENDED
     for line in lines:
         text, marked, after_marker = ANSI_COLOR.sub("", line.rstrip("\n")).partition(
             f"{end_marker} "
@@ -297,4 +320,5 @@ def _follow_run_output(
             outcome = after_marker
             break
     if outcome != "completed":
-        raise EngineError("\n".join([f"the Flower run has {outcome}", *tail]))
+        kind = EngineEnded if outcome == _ENDED else EngineError
+        raise kind("\n".join([f"the Flower run has {outcome}", *tail]))

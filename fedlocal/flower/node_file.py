@@ -26,7 +26,7 @@ class DamagedState(FileRefused):
 def save_records(records: RecordDict, path: Path) -> None:
     """Save a node's array and config records atomically as an .npz file, to survive a restart.
 
-    Creating a new file also deletes the folder's .npz files that are over 30 days old.
+    Creating a new file also deletes the folder's state files that are over 30 days old.
     """
     members: dict[str, Any] = {
         f"{name}/{key}": array.numpy()
@@ -38,13 +38,13 @@ def save_records(records: RecordDict, path: Path) -> None:
     members[CONFIGS] = np.array(json.dumps(configs))
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     if not path.exists():
-        _delete_expired_state_files(path.parent)
+        delete_expired_state_files(path.parent)
     write_atomically(path, lambda draft: np.savez(draft, **members))
 
 
-def _delete_expired_state_files(folder: Path) -> None:
-    """Delete the .npz files in a node's state folder that were last modified over 30 days ago."""
-    for file in folder.glob("*.npz"):
+def delete_expired_state_files(folder: Path) -> None:
+    """Delete the files in a node's state folder that were last modified over 30 days ago."""
+    for file in (*folder.glob("*.npz"), *folder.glob("*.sqlite"), *folder.glob("*.sqlite-journal")):
         if time() - file.stat().st_mtime > RETENTION_SECONDS:
             file.unlink(missing_ok=True)
 

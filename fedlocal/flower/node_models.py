@@ -9,7 +9,8 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from torch import Tensor, nn
 
 from fedlocal.config.compose import build_run_metadata, compose
-from fedlocal.flower.node import Node, NodeState
+from fedlocal.flower.node import Node
+from fedlocal.flower.node_store import NodeStore
 from fedlocal.flower.records import TrainRequest, bytes_to_array, read_array_bytes
 from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.objective.gradients import LocalParts
@@ -74,7 +75,7 @@ def encode_global_model(
 
 def save_final_models(
     node: Node,
-    state: NodeState,
+    store: NodeStore,
     request: TrainRequest,
     content: RecordDict,
     site: str,
@@ -84,7 +85,7 @@ def save_final_models(
 
     Args:
         node: The node that has received the server's last message of the run.
-        state: The node's stored client states, from which personal models are computed.
+        store: The node's stored client states, from which personal models are computed.
         request: The decoded message, which names the clients and the round.
         content: The message's records. If they hold no global model, personal models are saved.
         site: The site's name, for the model's metadata.
@@ -99,7 +100,7 @@ def save_final_models(
     plan = request.delivery.plan
     is_personalized = GLOBAL_MODEL not in content
     if is_personalized:
-        rows = _compute_personal_models(node, state, request)
+        rows = _compute_personal_models(node, store, request)
     else:
         rows = [_decode_global_model(sim, content, plan.round_index)] * len(plan.members)
     trained = sorted({name for spec in layout for name in spec.names} - layout.shared.held)
@@ -206,7 +207,7 @@ def _decode_global_model(
 
 
 def _compute_personal_models(
-    node: Node, state: NodeState, request: TrainRequest
+    node: Node, store: NodeStore, request: TrainRequest
 ) -> list[tuple[Tensor, LocalParts]]:
     """Compute the final personal model of each client that the server's request names.
 
@@ -216,7 +217,7 @@ def _compute_personal_models(
     """
     sim = node.sim
     plan = request.delivery.plan
-    members = node.receive_broadcast(state, request.delivery)
+    members = node.receive_broadcast(store, request.delivery)
     rows = members.compute_models()
     parts = members.personal_parts
     if (companion := sim.strategy.companion) is not None:

@@ -75,6 +75,9 @@ def _run_cleanup_guard(folder: str) -> None:
     This is the main function of the guard, a helper process that cleans up after its parent. The
     parent holds the other end of stdin, so the cleanup happens even if the parent is killed.
     """
+    # A scheduler sends these to all processes of a job.
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
     sys.stdin.read(1)
     group = os.getpgrp()
     if os.fork():

@@ -3,7 +3,7 @@
 import re
 import shlex
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import find_spec
@@ -17,19 +17,20 @@ from flwr.app import UserConfig
 from fedlocal.config.compose import is_inside_hydra_job
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
-from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
-from fedlocal.flower.engine import Engine, EngineError, TooBusy, check_operating_system, run_app
+from fedlocal.flower.engine import Engine, EngineEnded, EngineError, TooBusy, check_operating_system
 from fedlocal.flower.gpu_needs import estimate_gpu_memory
 from fedlocal.flower.gpu_shares import assign_gpus
 from fedlocal.flower.secure.maskable import check_site_count, check_supports_secure_aggregation
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
 from fedlocal.flower.shared.engine import SharedEngine
+from fedlocal.flower.transport import WAITING_NOTICE
 from fedlocal.jobs.kept_resources import close_kept_resources, find_kept_resource
-from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
+from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.runtime_interface import Runtime
+from fedlocal.runs.checkpoints.lost_rounds import count_rounds_in_metrics
 from fedlocal.runs.results.devices import NODE_DEVICES_PATTERN, describe_devices
 from fedlocal.runs.warnings_file import append_warnings, read_warnings
 from fedlocal.runtime import Vmapped
@@ -40,12 +41,16 @@ from fedlocal.utils.device import count_gpus
 from fedlocal.utils.folder_lock import is_folder_locked
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.plurals import format_count
+from fedlocal.utils.rank_error import RankError
 from fedlocal.utils.reading import read_modification_time
 from fedlocal.utils.run_layout import CHECKPOINT, METRICS_CSV, NODE_STATES
-from fedlocal.utils.run_warnings import get_warning_log
+from fedlocal.utils.run_warnings import get_logger, get_warning_log
+from fedlocal.utils.systems import quote_argument
+
+log = get_logger(__name__)
 
 # First line of an EngineError whose ServerApp has explained its failure.
-_EXPLAINED_FAILURE = re.compile(r"the Flower run has failed: (?:ConfigError|NodesMissing): (.*)")
+_EXPLAINED_FAILURE = re.compile(r"the Flower run has failed: (ConfigError|NodesMissing): (.*)")
 # A line of `report_site_participation`.
 _ATTENDANCE_LINE = re.compile(r"site \S+ sent \d+ of \d+ updates")
 # Flower prints this warning even if the number of nodes is given, as it always is here.
@@ -59,13 +64,13 @@ class FlowerEngine(Engine):
     A few SuperNodes with many clients each are faster than one SuperNode per client.
 
     Attributes:
-        timeout_seconds: A node that does not reply within this time drops out of the round.
+        timeout_seconds: Time limit of a node's reply. None is no limit on the engine, and 600 in
+            a deployment.
         patience_seconds: How long the run waits for nodes that it needs, at its start and in a
             round. Then it fails, and can be resumed.
         inner: Runtime that trains the clients within each node.
         min_nodes: Number of nodes with which a run starts or resumes, and whose answers a round
-            needs. None starts a new run with all nodes and continues with one, unless the method
-            needs every client.
+            needs. None needs all nodes; real arrivals in a deployment continue with one.
         secure_aggregation: Whether the nodes mask their updates, so that the server learns only
             their sum.
         arrivals: Order of an asynchronous method's updates: "simulated" follows the clock, and
@@ -73,7 +78,7 @@ class FlowerEngine(Engine):
         reuse: Whether consecutive jobs of a sweep share a running engine.
     """
 
-    timeout_seconds: float = 600.0
+    timeout_seconds: float | None = None
     patience_seconds: float = 600.0
     inner: Runtime = field(default_factory=Vmapped)
     min_nodes: int | None = None
@@ -86,6 +91,8 @@ class FlowerEngine(Engine):
         super().__post_init__()
         if self.min_nodes is not None:
             check_integer("min_nodes", self.min_nodes, 1)
+        if self.timeout_seconds is not None and not self.timeout_seconds > 0:
+            raise ValueError(f"timeout_seconds must be > 0 or null, got {self.timeout_seconds}")
         # Only the command starts the engine; a ServerApp and nodes just read these settings.
         if is_inside_hydra_job():
             check_operating_system()
@@ -101,13 +108,14 @@ class FlowerEngine(Engine):
     ) -> list[Row]:
         """Run the job on Flower and return its rows of metrics.
 
-        Every process rebuilds the job from its overrides. Consecutive jobs of a sweep share an
+        Every process rebuilds the job from its settings. Consecutive jobs of a sweep share an
         engine, unless `runtime.reuse` is false. The arguments are those of
         `fedlocal.jobs.run.run_job`.
 
         Raises:
             ConfigError: The machine lacks Ray or the given GPUs, or is too busy for the engine to
-                start, or the run cannot use secure aggregation, or a method's hook fails on a node.
+                start, or the ServerApp refuses the run.
+            RankError: A node or the engine has failed twice in one round.
             EngineError: The run failed; the message contains the end of its log.
         """
         if find_spec("ray") is None:
@@ -134,39 +142,67 @@ class FlowerEngine(Engine):
         shown_devices = describe_devices(job.simulation, planned) if sweep is None else ""
         is_private = job.simulation.account is not None
         on_line = partial(_print_log_line_if_relevant, shown_devices)
-        may_share = sweep is not None and self.reuse
-        shared = find_kept_resource(SharedEngine) if may_share else None
         with (
-            TemporaryDirectory() as keys,
-            _collect_node_warnings(folder, self.supernodes, is_private) as outboxes,
+            _open_engine(may_share=sweep is not None and self.reuse) as shared,
+            TemporaryDirectory(dir=shared.scratch) as scratch,
+            _collect_node_warnings(folder, Path(scratch), self.supernodes, is_private) as outboxes,
         ):
             config["fedlocal-warnings"] = outboxes
             if self.secure_aggregation:
-                write_throwaway_keys(Path(keys), self.supernodes)
-                config["keys"] = keys
-            try:
-                if shared is None:
-                    _run_on_own_engine(config, engine, on_line)
-                else:
-                    shared.run_job(config, engine, device, _announce_start, on_line)
-            except TooBusy as error:
-                raise ConfigError(str(error)) from error
-            except EngineError as error:
-                # The server's traceback would only hide the line about the user's hook.
-                explanation = _EXPLAINED_FAILURE.match(str(error))
-                if explanation and isinstance(job.simulation, MethodSimulation):
-                    raise ConfigError(explanation[1]) from error
-                raise
+                (keys := Path(scratch, "keys")).mkdir()
+                write_throwaway_keys(keys, self.supernodes)
+                config["keys"] = str(keys)
+            attempt = partial(
+                shared.run_job,
+                config,
+                about.get("composed", b""),
+                engine,
+                device,
+                _announce_start,
+                on_line,
+            )
+            _repeat_failed_attempts(attempt, folder)
         return read_rows(folder)
 
 
-def _run_on_own_engine(config: UserConfig, engine: Engine, on_line: Callable[[str], None]) -> None:
-    """Start an engine for the job with this run config, and end the engine after the job."""
+def _open_engine(may_share: bool) -> AbstractContextManager[SharedEngine]:
+    """Return the engine that the command keeps for its jobs, or else one for this job alone."""
+    if may_share and (kept := find_kept_resource(SharedEngine)) is not None:
+        return nullcontext(kept)
     close_kept_resources()
-    _announce_start()
-    with TemporaryDirectory() as folder:
-        app = write_app(Path(folder), "fedlocal", SERVER_APP, CLIENT_APP, config)
-        run_app(app, engine, on_line)
+    return closing(SharedEngine())
+
+
+def _repeat_failed_attempts(attempt: Callable[[], None], folder: Path) -> None:
+    """Run a job, and continue it after the engine or a node fails, unless a round fails twice."""
+    failed_round = 0
+    while True:
+        try:
+            return attempt()
+        except TooBusy as error:
+            raise ConfigError(str(error)) from error
+        except EngineError as error:
+            kind, cause = _explain_failure(error)
+            if kind == "ConfigError":
+                raise ConfigError(cause) from error
+            if not kind:
+                raise
+            number = count_rounds_in_metrics(folder) + 1
+            if number <= failed_round:
+                raise RankError(
+                    f"round {failed_round} has failed twice: {cause}. Remove the cause, then"
+                    f" continue with fedlocal {quote_argument(f'resume={folder}')}"
+                ) from error
+            failed_round = number
+            log.warning("round %d is repeated on a new engine: %s", number, cause)
+
+
+def _explain_failure(error: EngineError) -> tuple[str, str]:
+    """Return the type and the text of a failure that needs no traceback; else empty texts."""
+    if isinstance(error, EngineEnded):
+        return "EngineEnded", "the engine's processes have ended, as after a kill or a long pause"
+    match = _EXPLAINED_FAILURE.match(str(error))
+    return (match[1], match[2]) if match else ("", "")
 
 
 def _announce_start() -> None:
@@ -175,7 +211,9 @@ def _announce_start() -> None:
 
 
 @contextmanager
-def _collect_node_warnings(folder: Path, num_nodes: int, is_private: bool) -> Iterator[str]:
+def _collect_node_warnings(
+    folder: Path, parent: Path, num_nodes: int, is_private: bool
+) -> Iterator[str]:
     """Collect the simulated nodes' warnings, and add them to the run's warnings file on exit.
 
     The warnings of this process are added too. Nothing is added if the run wrote no metrics, or if
@@ -183,26 +221,24 @@ def _collect_node_warnings(folder: Path, num_nodes: int, is_private: bool) -> It
 
     Args:
         folder: The run's output folder.
+        parent: A temporary folder.
         num_nodes: The number of nodes.
         is_private: Whether the run uses differential privacy.
 
     Yields:
-        A temporary folder with a numbered subfolder in which each node writes its warnings.
+        That folder, with a numbered subfolder in which each node writes its warnings.
     """
     before = read_modification_time(folder / METRICS_CSV)
-    with TemporaryDirectory() as parent:
-        outboxes = [Path(parent, str(node)) for node in range(num_nodes)]
-        for outbox in outboxes:
-            outbox.mkdir()
-        try:
-            yield parent
-        finally:
-            # The server leaves the folder unchanged if it holds a finished run, or another run.
-            if read_modification_time(folder / METRICS_CSV) != before and not is_folder_locked(
-                folder
-            ):
-                for messages in (get_warning_log().messages, *map(read_warnings, outboxes)):
-                    append_warnings(folder, messages, is_private)
+    outboxes = [parent / str(node) for node in range(num_nodes)]
+    for outbox in outboxes:
+        outbox.mkdir()
+    try:
+        yield str(parent)
+    finally:
+        # The server leaves the folder unchanged if it holds a finished run, or another run.
+        if read_modification_time(folder / METRICS_CSV) != before and not is_folder_locked(folder):
+            for messages in (get_warning_log().messages, *map(read_warnings, outboxes)):
+                append_warnings(folder, messages, is_private)
 
 
 def check_nodes_for_real_arrivals(sim: AnySimulation, num_nodes: int) -> None:
@@ -226,14 +262,14 @@ def has_secure_aggregation(job: Job) -> bool:
 def _print_log_line_if_relevant(shown_devices: str, line: str) -> None:
     """Print a line of Flower's log only if it matters to the user.
 
-    These are the lines about round progress, the drift rate, the number of updates per site,
-    warnings and errors. A description of the nodes' devices is printed once, unless it equals
+    These are the lines about round progress, the drift rate, slow nodes, the number of updates per
+    site, warnings and errors. A description of the nodes' devices is printed once, unless it equals
     `shown_devices`, the description that the user has already seen.
     """
     if _DEFAULT_NODES_WARNING in line:
         return
     if (
-        line.startswith((ROUND, DRIFT_RATE_PREFIX))
+        line.startswith((ROUND, DRIFT_RATE_PREFIX, WAITING_NOTICE))
         or _ATTENDANCE_LINE.match(line)
         or "WARNING" in line
         or "ERROR" in line

@@ -2,9 +2,11 @@
 
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from fedlocal.migrations.releases import parse_release
+from fedlocal.migrations.rules import LOST_CLIENTS_RULE, RULES, has_lost_clients
 
 Content = dict[str, Any]
 
@@ -25,28 +27,59 @@ def _mark_reset_states(records: Content) -> Content:
     return records | {"rounds": records["rounds"] | {_HAS_RESET_STATES: True}}
 
 
-def migrate_node_arrays(
-    arrays: list[Any],
-    rounds: Mapping[str, Any],
-    initial_state: Any,
+def read_earlier_node_states(
+    folder: Path,
+    run: str,
+    node: Any,
+    load_records: Callable[[Path], Any],
     list_leaves: Callable[[Any], Iterable[Any]],
-) -> list[Any]:
-    """Return a node's stored arrays without the optimizer states that nodes stored up to 0.4.
+) -> dict[tuple[str, int, int], bytes]:
+    """Return the states that a node stored in one .npz file up to format 7, by today's keys.
 
     Args:
-        arrays: The leaves of the clients' states and of the global model, in order.
-        rounds: The record that was stored with them.
-        initial_state: The node's state before the first round, which has the present leaves.
+        folder: The node's state folder.
+        run: The run's token.
+        node: The `Node` or `MethodNode` of the run.
+        load_records: Reads such a file; its records are empty if there is none.
         list_leaves: Lists the tensors of a nested state.
     """
-    if _HAS_RESET_STATES not in rounds:
-        return arrays
+    records = load_records(folder / f"{run}.npz")
+    if "method states" in records:
+        named = ((name.split(), array) for name, array in records["method states"].items())
+        return {("client", int(k), int(index)): one.numpy().tobytes() for (k, index), one in named}
+    if "rounds" not in records:
+        return {}
 
     def count(*parts: Any) -> int:
         return len([*list_leaves(parts)])
 
-    states = initial_state.states
-    excess = len(arrays) - count(states, initial_state.anchor)
+    rounds = records["rounds"]
+    arrays = [records["kept"][key].numpy() for key in sorted(records["kept"], key=int)]
+    if _HAS_RESET_STATES in rounds:
+        arrays = _drop_reset_states(arrays, node, count)
+    num_leaves = count(node.initial_client_state)
+    # All older states precede the newer ones, and an initial state has the round -1.
+    tables = (
+        (
+            "client",
+            2 * node.clients.tolist(),
+            rounds["older"] + rounds["newer"],
+            arrays[:num_leaves],
+        ),
+        ("model", node.model_indices.tolist(), rounds["anchor"], arrays[num_leaves:]),
+    )
+    return {
+        (kind, one, index): b"".join(array[row].tobytes() for array in stacked)
+        for kind, ids, indices, stacked in tables
+        for row, (one, index) in enumerate(zip(ids, indices, strict=True))
+        if index >= 0
+    }
+
+
+def _drop_reset_states(arrays: list[Any], node: Any, count: Callable[..., int]) -> list[Any]:
+    """Return a node's arrays without the optimizer states that nodes stored up to 0.4."""
+    states = node.initial_client_state
+    excess = len(arrays) - count(states, node.initial_global_model)
     # The shared parameters' optimizer comes first; personal parameters have a second one.
     per_optimizer = excess // 2 if count(states.personal.params) else excess
     end = per_optimizer + count(
@@ -83,6 +116,18 @@ def find_superseded_site_rule(
                 f"the data of site {site.name} changed before it recorded its held-out rows, so its"
                 " scores may include rows that were trained on"
             )
+    return ""
+
+
+def find_lost_clients(version: str, config: Mapping[str, Any], progress: Any) -> str:
+    """Return why a run that an earlier release let go on without a node stops; "" if none did.
+
+    `progress` is that of its checkpoint. The other arguments are as in `find_superseded_site_rule`.
+    """
+    steps = (record.steps for record in progress.records)
+    if parse_release(version) < (0, 11) and has_lost_clients(config, progress.history, steps):
+        cause = RULES[LOST_CLIENTS_RULE].cause
+        return f"it follows a superseded rule: {cause}. To accept that, state runtime.min_nodes"
     return ""
 
 

@@ -12,7 +12,13 @@ from typing import Any
 from zipfile import BadZipFile
 
 from fedlocal.migrations.releases import parse_release
-from fedlocal.migrations.rules import RULES, SPLIT_RULE, list_later_corrections
+from fedlocal.migrations.rules import (
+    LOST_CLIENTS_RULE,
+    RULES,
+    SPLIT_RULE,
+    has_lost_clients,
+    list_later_corrections,
+)
 from fedlocal.migrations.settings import translate_targets
 from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.flat_config import flatten
@@ -88,6 +94,13 @@ def _move_history(checkpoint: Content) -> Content:
         "history": json.dumps([row for _, row in rows]),
         "records": columns,
     }
+
+
+def _form_journal_entry(checkpoint: Content) -> Content:
+    """Up to format 7, the state's file held all rounds itself."""
+    records = {key: column.tolist() for key, column in checkpoint["records"].items()}
+    entry = {"history": json.loads(checkpoint["history"]), "records": records}
+    return checkpoint | {"entries": [entry]}
 
 
 def add_later_settings(summary: Content) -> Content:
@@ -216,6 +229,17 @@ def drop_unmet_split_rule(folder: Path, summary: Content) -> Content:
     return summary | {"superseded_rules": kept}
 
 
+def add_lost_clients_rule(folder: Path, history: list[Content], summary: Content) -> Content:
+    """Return a summary with the rule `lost_clients` if the ledger of a run on Flower shows it."""
+    import numpy as np
+
+    ledger = _read_ledger_entries(folder, ["steps", "members"]) if "sites" in summary else {}
+    steps = np.split(ledger["steps"], ledger["members"].cumsum()[:-1]) if len(ledger) == 2 else []
+    if not (steps and has_lost_clients(summary["config"], history, steps)):
+        return summary
+    return summary | {"superseded_rules": [*summary.get("superseded_rules", ()), LOST_CLIENTS_RULE]}
+
+
 def list_unfinished_rules(origin: Content, record: Any) -> list[str]:
     """Return the superseded rules of an unfinished run, by its origin and any `RunRecord`."""
     settings = flatten(origin["config"])
@@ -233,11 +257,12 @@ def list_saved_result_rules(folder: Path, summary: Content, record: Any) -> list
         summary: Its summary, which has no format.
         record: Its `RunRecord`. Releases before 0.8 saved none, so that no rule can be excluded.
     """
-    ledger = _read_ledger_entries(folder)
+    ledger = _read_ledger_entries(folder, ["round_index", "format", "examples", "batch_size"])
     if record is None:
         number = int(ledger.get("format", 1)) if ledger else max(_FIRST_RELEASES)
         release = _FIRST_RELEASES.get(min(number, max(_FIRST_RELEASES)), (0, number))
-        return [name for name in list_later_corrections(release) if name != "parser"]
+        shown_elsewhere = "parser", LOST_CLIENTS_RULE
+        return [name for name in list_later_corrections(release) if name not in shown_elsewhere]
     names = {*list_later_corrections(parse_release(record.version)), *record.superseded_rules}
     batch_size = int(ledger.get("batch_size", 0))
     settings = {key: text.removeprefix("part of ") for key, text in record.settings.items()} | {
@@ -258,13 +283,12 @@ def list_saved_result_rules(folder: Path, summary: Content, record: Any) -> list
     ]
 
 
-def _read_ledger_entries(folder: Path) -> Mapping[str, Any]:
-    """Return a ledger's format and batch sizes; {} without an intact ledger."""
+def _read_ledger_entries(folder: Path, keys: list[str]) -> Mapping[str, Any]:
+    """Return those of these arrays that a ledger has; {} without an intact ledger."""
     import numpy as np
 
     try:
         with wrap_parse_errors(folder / LEDGER, "a ledger"), np.load(folder / LEDGER) as file:
-            keys = "round_index", "format", "examples", "batch_size"
             return {key: file[key] for key in keys if key in file}
     except (OSError, ValueError):
         return {}
@@ -280,6 +304,7 @@ STEPS = (
     ("ledger", 8, lambda ledger: ledger | {"gradients": 1}),
     ("summary", 6, _mark_incomparable_recipe),
     ("checkpoint", 8, _move_history),
+    ("checkpoint", 8, _form_journal_entry),
     # `weights.py` finds them when they are asked for.
     ("checkpoint", 8, lambda checkpoint: checkpoint | {"weights": None}),
 )

@@ -64,6 +64,7 @@ _ADDED_LINES = {
 }
 # Up to 0.10, the clock charged one gradient for every step.
 _GRADIENTS = "clock.gradients_per_step"
+_TIMEOUT = "runtime.timeout_seconds"
 # Keys that selected a superseded rule, parser or recipe.
 _RETIRED_KEYS = (
     "_own_redundancy_",
@@ -144,11 +145,18 @@ def _migrate_config(stored: Content, release: Release) -> tuple[Content, list[st
         is_inherited = f"{group}._target_" in typed and f"+{key}" not in typed
         if isinstance(owner, dict) and (name[0] == "_" or is_inherited or _is_built_in(owner)):
             owner.pop(name, None)
+    if _is_default_timeout(config.get("runtime", {})) and _TIMEOUT not in typed:
+        config["runtime"]["timeout_seconds"] = None
     for key, value in _ADDED_KEYS.items():
         config.setdefault(key, deepcopy(value))
     if release < (0, 11) and may_need_more_gradients(flatten(config)):
         config["clock"]["gradients_per_step"] = 1
     return config, rules
+
+
+def _is_default_timeout(runtime: Content) -> bool:
+    """Up to 0.10, Flower's engine had the time limit of a deployment by default."""
+    return "patience_seconds" in runtime and runtime.get("timeout_seconds") == 600
 
 
 def _is_built_in(group: Content) -> bool:
@@ -266,6 +274,8 @@ def _migrate_stored_conf(stored: Content) -> Content:
                 text = re.sub(rf"(?m)^ *{key}: .*\n", "", text)
         if name in _ADDED_LINES and _ADDED_LINES[name].split()[0] not in text:
             text += f"{_ADDED_LINES[name]}\n"
+        if name == "runtime/flower.yaml":
+            text = re.sub(r"(?m)^timeout_seconds: 600\b", "timeout_seconds: null", text)
         files[name] = text
     return stored | {"files": files, "shares_hold_out": False}
 

@@ -78,6 +78,7 @@ from fedlocal.report.selection.record_notes import list_provenance_mismatch_note
 from fedlocal.report.selection.scoring_notes import list_scoring_notes
 from fedlocal.report.selection.stored_warnings import list_warnings
 from fedlocal.report.selection.superseded_rules import (
+    list_lost_client_notes,
     list_superseded_rule_notes,
     tag_runs_with_superseded_rules,
 )
@@ -187,6 +188,7 @@ class Report:
         finished = select_finished_groups(self.displayed_groups)
         return [
             *list_loss_growth_notes(self.runs),
+            *list_lost_client_notes(self.runs),
             *list_superseded_rule_notes(self.groups),
             *list_unapplied_override_notes(self.runs),
             *list_identical_weights_notes(self.runs),

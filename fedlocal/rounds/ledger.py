@@ -6,7 +6,7 @@ compute times.
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import compress
+from itertools import compress, pairwise
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -148,28 +148,35 @@ def load_ledger(path: Path) -> Ledger:
     return Ledger(records, columns.get("examples"), batch_size, float(columns["gradients"]))
 
 
-def pack_records(records: Sequence[RoundRecord]) -> dict[str, Array]:
+def pack_records(
+    records: Sequence[RoundRecord], previous: RoundRecord | None = None
+) -> dict[str, Array]:
     """Pack the rounds' records of bytes and steps into a few named arrays, for a checkpoint.
 
     An array that consecutive rounds share is stored once, so the checkpoint of a long run stays
-    small and fast to write.
+    small and fast to write. `previous` is the record before these, if that is stored already.
     """
     columns = build_round_columns(records)
     for key in PER_CLIENT_FIELDS:
         arrays = [getattr(one, key) for one in records]
-        is_new = [index == 0 or one is not arrays[index - 1] for index, one in enumerate(arrays)]
+        is_new = [
+            one is not last for last, one in pairwise([getattr(previous, key, None), *arrays])
+        ]
         columns[f"new_{key}"] = np.array(is_new, dtype=np.bool_)
         columns[key] = _concatenate_arrays(list(compress(arrays, is_new)))
     return columns
 
 
-def unpack_records(columns: Mapping[str, Array]) -> list[RoundRecord]:
-    """Rebuild the rounds' records of bytes and steps from the arrays that `pack_records` made."""
+def unpack_records(
+    columns: Mapping[str, Array], previous: RoundRecord | None = None
+) -> list[RoundRecord]:
+    """Rebuild the records from the arrays that `pack_records` made with this `previous`."""
     members = []
     for key in PER_CLIENT_FIELDS:
         is_new = columns[f"new_{key}"]
         arrays = _split_by_lengths(columns[key], columns["members"][is_new])
-        members.append([arrays[index] for index in is_new.cumsum() - 1])
+        shared = [getattr(previous, key, None), *arrays]
+        members.append([shared[index] for index in is_new.cumsum()])
     return list(_iterate_records(columns, members))
 
 

@@ -38,6 +38,7 @@ from fedlocal.rounds.trace_status import get_eager_fallback_reason
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.global_weights import collect_strategy_weights
+from fedlocal.runs.checkpoints.journal import Journal
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.slot_trainer import SlotTrainer
@@ -67,6 +68,7 @@ class RankTrainer(SlotTrainer):
         self.returns_results = returns_results
         self.offload_folder = cast(InProcessPopulation, sim.population).spill
         self._distributed_runner: Runner | None = None
+        self._journal = Journal()
         self.flags = RoundFlags()
         self._shared_eager_reason = ""
         self._has_any_stopped_tracing = self.flags.add(self._has_stopped_tracing)
@@ -112,7 +114,8 @@ class RankTrainer(SlotTrainer):
             # The checkpoint includes its own transfer, which the running count gets a round later.
             progress = _add_inter_rank_bytes(progress, SENT_BYTES.count)
             weights = collect_strategy_weights(self._single_process_sim, progress.state)
-            save_checkpoint(folder, Checkpoint(self._identity, progress, weights), file.evict)
+            checkpoint = Checkpoint(self._identity, progress, weights)
+            save_checkpoint(folder, checkpoint, self._journal, file.evict)
         if self._previous_round_end is not None:
             # A clock is fitted to short runs, which send their states far more often than others.
             self._previous_round_end += perf_counter() - began

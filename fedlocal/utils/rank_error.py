@@ -2,7 +2,7 @@
 
 
 class RankError(RuntimeError):
-    """Raised in a distributed run when another process (rank) has exited or does not reply.
+    """Raised when another process of a run, a rank or an engine's node, fails or does not reply.
 
     The command line prints the message without a traceback.
     """

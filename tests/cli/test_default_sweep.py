@@ -170,7 +170,9 @@ def test_a_checkpoint_follows_ten_minutes_without_one(cli, monkeypatch, every, s
     monkeypatch.setattr(checkpoints.Checkpoints, "on_round", pass_four_minutes)
     monkeypatch.setattr(checkpoints, "monotonic", lambda: 60 * minutes[0])
     monkeypatch.setattr(
-        checkpoints, "save_checkpoint", lambda _, one: rounds.append(len(one.progress.history))
+        checkpoints,
+        "save_checkpoint",
+        lambda _, one, journal: rounds.append(len(one.progress.history)),
     )
     assert cli(*SMALL, "rounds=7", f"checkpoint.every={every}").code == 0
     assert rounds == saved

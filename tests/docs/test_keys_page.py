@@ -74,7 +74,7 @@ def test_no_comment_is_lost(sections):
         (
             "runtime/flower",
             "runtime.timeout_seconds",
-            "Time limit of a SuperNode in a round; after",
+            "Time limit of a SuperNode's reply; null",
         ),
         ("runtime/flower", "runtime.cpus", "CPU cores per SuperNode"),
         ("config", "dataset.limit", "`dataset.limit=1000` uses only"),

@@ -48,7 +48,7 @@ def test_sites_with_other_code_or_without_a_digest_join_with_one_warning(lab, ca
 
     lab.carry = carry
     lab.events = {1: lambda: lab.down.add("south"), 2: lab.down.clear}
-    lab.run("rounds=3")
+    lab.run("rounds=3 runtime.min_nodes=2")
     assert lab.answered() == [3, 2, 3]
     for name, count in {"north": 0, "south": 1, "west": 1}.items():
         assert caplog.text.count(f"site {name} runs other code of fedlocal {__version__}") == count

@@ -175,11 +175,11 @@ def dies_and_goes_on(tmp_path, monkeypatch, overrides, empty):
     nodes = [{"state": str(tmp_path / f"node{i}")} for i in range(3)]
     config = {"overrides": overrides, "folder": str(there), "sweep": ""}
 
-    def dies(checkpoint_folder, checkpoint):
+    def dies(checkpoint_folder, checkpoint, journal):
         # After the clients have worked and before anybody knows: the nodes are a round ahead.
         if checkpoint.progress.state.round_index == 3:
             raise OSError("the machine has gone")
-        save_checkpoint(checkpoint_folder, checkpoint)
+        save_checkpoint(checkpoint_folder, checkpoint, journal)
 
     with monkeypatch.context() as patch:
         patch.setattr("fedlocal.runs.callbacks.checkpoints.save_checkpoint", dies)

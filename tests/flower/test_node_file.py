@@ -3,15 +3,15 @@
 import json
 import os
 import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
-from fedlocal.flower.node import NodeState
 from fedlocal.flower.node_file import load_records, save_records
-from fedlocal.flower.records import decode_node_state, encode_node_state
+from fedlocal.migrations.deployment import read_earlier_node_states
 from fedlocal.rounds.run_state import ClientState, PersonalState
 from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.trees import leaves
@@ -51,15 +51,31 @@ def test_format_4_loses_the_optimizer_states_that_each_round_resets(
     def build_state(inner):
         correction, params, buffers, anchor = torch.arange(1.0, 5.0).reshape(4, 1)
         personal = PersonalState(params, inner, buffers) if is_personalized else PersonalState()
-        states = ClientState(inner, correction, (), (), personal)
-        return NodeState(np.zeros((2, 1), int), states, anchor, np.zeros(1, int))
+        return ClientState(inner, correction, (), (), personal), anchor
 
-    path = tmp_path / "a.npz"
-    save_records(encode_node_state("a", build_state(stored_inner)), path)
-    with np.load(path) as archive:
-        members = dict(archive)
-    configs = json.loads(str(members["configs"])) | {"format": 4}
-    np.savez(path, **members | {"configs": json.dumps(configs)})
-    state = decode_node_state(load_records(path), "a", build_state(()))
-    values = [leaf.item() for leaf in leaves((state.states, state.anchor))]
-    assert values == ([1, 2, 3, 4] if is_personalized else [1, 4])
+    stored = [leaf.expand(2, *leaf.shape) for leaf in leaves(build_state(stored_inner))]
+    rounds = {"run": "a", "older": [-1], "newer": [3], "anchor": [3]}
+    np.savez(
+        tmp_path / "a.npz",
+        configs=json.dumps({"rounds": rounds, "arrays": ["kept"], "format": 4}),
+        **{f"kept/{number:03}": leaf.numpy() for number, leaf in enumerate(stored)},
+    )
+    state, anchor = build_state(())
+    node = SimpleNamespace(
+        clients=np.array([7]),
+        model_indices=np.array([0]),
+        initial_client_state=state,
+        initial_global_model=anchor,
+    )
+    states = read_earlier_node_states(tmp_path, "a", node, load_records, leaves)
+    assert {key: np.frombuffer(data, np.float32).tolist() for key, data in states.items()} == {
+        ("client", 7, 3): [1, 2, 3] if is_personalized else [1],
+        ("model", 0, 3): [4],
+    }
+
+
+def test_the_earlier_states_of_a_method_are_read_by_client_and_round(tmp_path):
+    arrays = {"2 0": Array(np.frombuffer(b"old", np.uint8)), "2 5": Array(np.zeros(0, np.uint8))}
+    save_records(RecordDict({"method states": ArrayRecord(arrays)}), tmp_path / "a.npz")
+    states = read_earlier_node_states(tmp_path, "a", None, load_records, leaves)
+    assert states == {("client", 2, 0): b"old", ("client", 2, 5): b""}

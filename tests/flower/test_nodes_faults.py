@@ -88,7 +88,7 @@ def test_a_restarted_node_that_keeps_nothing(caplog):
     over = rig.run()
     assert "has lost the state that clients [3] keep between rounds" in caplog.text
     assert "the clients [3] of site 3 restart from their initial state" in caplog.text
-    assert "since round 2, but this node's copy of the global model is from round -1" in caplog.text
+    assert "since round 2, but this node has no copy of the global model" in caplog.text
     answered = [int((record.steps > 0).sum()) for record in over[2].records]
     assert answered == [NODES] * 6
 
@@ -116,7 +116,7 @@ def test_a_folder_keeps_the_state_of_a_restarted_node(tmp_path, caplog):
     assert_equal_clients(rig, rig.run(), in_process(sim))
     assert sorted(path.name for path in tmp_path.rglob("*")) == [
         *map(str, range(NODES)),
-        *["run.npz"] * NODES,
+        *["run.sqlite"] * NODES,
     ]
     assert "gone" not in caplog.text
 

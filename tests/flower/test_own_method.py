@@ -214,7 +214,7 @@ def test_a_fault_of_the_network_changes_no_bit(
 
 def test_a_round_whose_reply_was_lost_is_rolled_back(nodes, run_locally):
     disturb(nodes, True, lambda message: ())
-    nodes.run(STATEFUL)
+    nodes.run(f"{STATEFUL} runtime.min_nodes=1")
     assert nodes.answered() == [5, 3, 5]
     absent = "faults=schedule faults.outages=[[0,1,2],[1,1,2]]"
     assert_same_run(nodes, run_locally(f"{STATEFUL} {absent}"))
@@ -318,7 +318,7 @@ def test_the_default_method_equals_fedavg_at_sites_that_test_it_and_miss_a_round
     for strategy in ("fedavg", f"{MINE}.Plain"):
         sites.folder = sites.home / strategy
         sites.events = {1: lambda: sites.down.add("south"), 2: sites.down.clear}
-        sites.run(f"strategy={strategy} dataset.test={sites.table('west')}")
+        sites.run(f"strategy={strategy} dataset.test={sites.table('west')} runtime.min_nodes=2")
         runs.append(drop_wall_time(read_rows(sites.folder)))
     assert sites.answered() == [3, 2, 3] and runs[1][-1]["client_accuracy_mean"] is not None
     for expected, found in zip(*runs, strict=True):

@@ -10,8 +10,8 @@ import torch
 from fedlocal import CrossEntropy
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.flower.node import Node, list_partition_clients
-from fedlocal.flower.records import decode_node_state
+from fedlocal.flower.node import Delivery, Node, list_partition_clients
+from fedlocal.flower.node_store import RecordStore
 from fedlocal.flower.run_comparison import digest_run_setup
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.clock import Clock
@@ -21,14 +21,14 @@ from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.messages.formats import MessageFormats
 from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.rounds.run_state import ClientState
+from fedlocal.rounds.run_state import ClientState, RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
-from fedlocal.vectors.trees import concatenate, leaves, take
+from fedlocal.vectors.trees import concatenate, leaves
 from strategies import async_local_sgd, double_compression, fedavg, local_sgd, mime
 from tests.support.flower.node_runs import Silent, forgetful, lost_reply
 from tests.support.flower.own_model import made, spread
@@ -99,12 +99,10 @@ def kept(rig: Rig, remote) -> ClientState:
     found = []
     for partition, node in enumerate(rig.grid._nodes.values()):
         clients = list_partition_clients(len(SIZES), partition, rig.num_nodes)
-        fresh = Node(rig.sim, clients).init()
-        state = decode_node_state(node.context.state, remote.run, fresh)
-        newer = state.rounds[1] == remote.counted[clients]
-        assert (newer | (state.rounds[0] == remote.counted[clients])).all()
-        rows = np.arange(len(clients)) + np.where(newer, len(clients), 0)
-        found.append(take(state.states, torch.from_numpy(rows)))
+        plan = RoundPlan(0, 0, clients, clients, clients, clients)
+        delivery = Delivery(plan, remote.counted[clients], clients, True, ())
+        store = RecordStore(node.context.state, remote.run)
+        found.append(Node(rig.sim, clients).read_counted_states(store, delivery))
     return concatenate(found)
 
 

@@ -2,7 +2,6 @@
 
 import gc
 import os
-from contextlib import nullcontext
 from types import SimpleNamespace
 
 import numpy as np
@@ -19,6 +18,7 @@ from fedlocal.flower import gpu_needs, runtime
 from fedlocal.flower.engine import Engine
 from fedlocal.flower.gpu_needs import GpuMemoryEstimate
 from fedlocal.flower.gpu_shares import ALL_GPUS_VISIBLE_ENV, assign_gpus
+from fedlocal.flower.shared.job_folder import JobFolder
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs import rank_start
 from fedlocal.runs.slot_trainer import SlotTrainer
@@ -141,12 +141,11 @@ def test_a_share_that_ray_cannot_give_is_refused(machine, gpus):
 
 
 @pytest.mark.extended
-def test_the_command_passes_the_share_to_the_engines_processes(gpu, cli, monkeypatch, tmp_path):
-    def start(command, env, **_):
-        raise ConfigError(f"share {env[MEMORY_SHARE_VARIABLE]}")
+def test_the_command_passes_the_share_to_the_engines_processes(gpu, cli, monkeypatch):
+    def submit_job(self, job):
+        raise ConfigError(f"share {job.environment[MEMORY_SHARE_VARIABLE]}")
 
-    monkeypatch.setattr(engines, "create_flower_home", lambda: tmp_path)
-    monkeypatch.setattr(engines, "open_subprocess_group", lambda home: nullcontext(start))
+    monkeypatch.setattr(JobFolder, "submit_job", submit_job)
     outcome = cli("runtime=flower", "runtime.supernodes=3", "device=gpu", "dataset=synthetic")
     assert outcome.err == "fedlocal: share 0.25\n"
 
@@ -312,10 +311,10 @@ def test_streamed_images_do_not_count(gpu, here):
 @pytest.mark.extended
 @pytest.mark.parametrize("strategy", ["scaffold", "tests.gpu.test_gpu_shares.Plain"])
 def test_the_command_limits_the_workers(gpu, cli, monkeypatch, strategy):
-    def run_app(app, engine, on_line):
+    def run_job(self, config, composed, engine, *others):
         raise ConfigError(f"{engine.actors} workers")
 
-    monkeypatch.setattr(runtime, "run_app", run_app)
+    monkeypatch.setattr(runtime.SharedEngine, "run_job", run_job)
     given = "runtime=flower", "runtime.supernodes=100", "K=100", "partition=iid", "device=gpu"
     # The contexts of the command, the server and 21 workers leave less than another one of 24 GB.
     assert cli(*given, f"strategy={strategy}").err.endswith("fedlocal: 21 workers\n")

@@ -174,7 +174,7 @@ def test_a_crash_while_saving_leaves_the_checkpoint_before(cli, here, run_whole,
     with pytest.raises(Killed):
         cli(*QUICK, "hydra.run.dir=cut")
     monkeypatch.setattr(torch, "save", save)
-    assert [path.name for path in (here / "cut/checkpoint").iterdir()] == ["state.pt"]
+    assert {*os.listdir(here / "cut/checkpoint")} == {STATE, "journal-1.jsonl"}
     assert load_checkpoint(here / "cut/checkpoint", torch.device("cpu")).progress.state[0] == 3
     assert cli("resume=cut").code == 0
     assert results(here / "cut") == whole
@@ -547,11 +547,11 @@ def test_relative_paths_are_those_of_the_first_start(cli, here, dying, monkeypat
 
 
 @pytest.mark.extended
-def test_a_checkpoint_is_one_file(cli, here, dying):
+def test_a_checkpoint_is_one_state_and_one_journal(cli, here, dying):
     dying(7)
     with pytest.raises(Killed):
         cli(*QUICK, "hydra.run.dir=run")
-    assert os.listdir(here / "run/checkpoint") == [STATE]
+    assert {*os.listdir(here / "run/checkpoint")} == {STATE, "journal-1.jsonl"}
 
 
 @pytest.mark.extended
@@ -604,9 +604,9 @@ def test_a_full_disk_is_one_line_and_the_run_goes_on(cli, here, monkeypatch):
 
 @pytest.mark.extended
 def test_a_folder_that_is_removed_during_a_run_is_not_made_again(cli, here, monkeypatch):
-    def remove(place, checkpoint):
+    def remove(*arguments):
         shutil.rmtree(here / "run", ignore_errors=True)
-        save_checkpoint(place, checkpoint)
+        save_checkpoint(*arguments)
 
     monkeypatch.setattr("fedlocal.runs.callbacks.checkpoints.save_checkpoint", remove)
     outcome = cli(*QUICK, "hydra.run.dir=run")

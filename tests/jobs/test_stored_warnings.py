@@ -2,7 +2,6 @@
 
 import logging
 import pickle
-import tomllib
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -181,13 +180,11 @@ def test_a_private_run_has_its_warnings_in_one_protected_file(cli, here):
 
 
 def test_the_engine_merges_the_warnings_of_command_server_and_nodes(cli, here, monkeypatch):
-    def run_app(app, engine, on_line):
-        log.warning("of command %s", app)
-        project = tomllib.loads((app / "pyproject.toml").read_text())
-        config = project["tool"]["flwr"]["app"]["config"]
+    def run_job(self, config, composed, engine, *others):
+        log.warning("of command %s", self.scratch)
         run_in_process(server_app, client_app, engine.supernodes, config)
 
-    monkeypatch.setattr(runtime, "run_app", run_app)
+    monkeypatch.setattr(runtime.SharedEngine, "run_job", run_job)
     monkeypatch.setattr(runtime, "find_spec", lambda name: True)
     (here / "mine.py").write_text(METHOD)
     outcome = cli(*QUICK, "strategy=mine.Mine", "runtime=flower", "hydra.run.dir=run")

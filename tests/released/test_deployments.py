@@ -12,6 +12,7 @@ import fedlocal
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.submissions import SUBMISSION_FILE, load_submission, locate_submission
 from fedlocal.flower.node_file import load_records
+from fedlocal.flower.server import superseded_rules
 from fedlocal.flower.sites import load_sites
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.report.runs import read_rows
@@ -119,6 +120,23 @@ def check_refusal(lab, settings, cause):
     changed = {Path(name).name for name, _ in digests(lab.home).items() - before.items()}
     assert changed == {"events.log"} and lab.messages == []
     return str(refusal.value)
+
+
+def test_a_deployment_that_lost_clients_continues_only_with_min_nodes(monkeypatch):
+    load = superseded_rules.load_checkpoint
+
+    def load_without_an_update(*arguments):
+        saved = load(*arguments)
+        first = saved.progress.records[0]
+        saved.progress.records[0] = first._replace(steps=first.steps * [0, 1, 1])
+        saved.progress.history[0]["answered"] = 2
+        return saved
+
+    monkeypatch.setattr(superseded_rules, "load_checkpoint", load_without_an_update)
+    lab = restore_lab("8fb1f4b", "states")
+    check_refusal(lab, SITE_RUNS["states"], "missing node. To accept that, state runtime.min_nodes")
+    lab.run(f"{SITE_RUNS['states']} runtime.min_nodes=3")
+    assert lab.rounds_done() == 6
 
 
 def test_a_deployment_that_began_with_noise_from_its_seed_is_refused():

@@ -42,9 +42,8 @@ RENAMED_MEMBERS = (
 REMOVED |= dict.fromkeys(RENAMED_MEMBERS.split(), "`FutureWarning`")
 # Checkpoints hold the states and messages of all components.
 COMPONENT_PACKAGES = ("strategies.", "fedlocal.slots.")
-# The other tuples in checkpoints, the states of nodes and the files of a run.
+# The other tuples in checkpoints and the files of a run.
 STORED = (
-    "fedlocal.flower.node.NodeState",
     "fedlocal.flower.server.round_requests.RemoteClients",
     "fedlocal.flower.transport.Machine",
     "fedlocal.methods.packing.Packed",

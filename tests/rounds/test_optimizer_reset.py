@@ -1,19 +1,24 @@
 """Optimizer buffers that every round resets are stored only in small simulations."""
 
+import json
 import pickle
 from dataclasses import dataclass, replace
 
+import numpy as np
 import pytest
 import torch
+from flwr.app import RecordDict
 
 import fedlocal
 import strategies
-from fedlocal.flower.node import Node
-from fedlocal.flower.records import decode_node_state, encode_node_state
-from fedlocal.migrations import upgrade
+from fedlocal.flower.node import Delivery, Node
+from fedlocal.flower.node_file import load_records
+from fedlocal.flower.node_store import RecordStore
+from fedlocal.migrations.deployment import read_earlier_node_states
 from fedlocal.rounds.attacks import ALIE
 from fedlocal.rounds.client_init import init_client
 from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.slots.inner import AdamW, Momentum
@@ -124,9 +129,16 @@ def test_a_node_reads_a_state_of_format_4_that_has_them(tmp_path):
     sim = ragged.simulation(strategies.scaffold(0.1, 2, momentum=0.9))
     node = Node(sim, sim.honest)
     states = tree_map(torch.randn_like, repeat(init_client(sim.strategy, sim.start), 10))
-    records = encode_node_state("run", node.init()._replace(states=states))
-    rounds = records.config_records["rounds"]
-    rounds.update(upgrade("node", {"format": 4, "rounds": dict(rounds)}, tmp_path)["rounds"])
-    read = decode_node_state(records, "run", node.init())
-    assert read.states.inner == ()
-    assert torch.equal(read.states.correction.own, states.correction.own)
+    rounds = {"run": "run", "older": [-1] * 5, "newer": [0] * 5, "anchor": [-1]}
+    np.savez(
+        tmp_path / "run.npz",
+        configs=json.dumps({"rounds": rounds, "arrays": ["kept"], "format": 4}),
+        **{f"kept/{number:03}": leaf.numpy() for number, leaf in enumerate(leaves(states))},
+    )
+    store = RecordStore(RecordDict(), "run")
+    store.write(read_earlier_node_states(tmp_path, "run", node, load_records, leaves), ())
+    ids = node.clients
+    delivery = Delivery(RoundPlan(1, 0, ids, ids, ids, ids), np.zeros(5, int), ids, True, ())
+    read = node.read_counted_states(store, delivery)
+    assert read.inner == ()
+    assert torch.equal(read.correction.own, states.correction.own[5:])

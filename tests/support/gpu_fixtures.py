@@ -1,11 +1,10 @@
 """Fixtures that replace a CUDA device and Flower's simulation engine."""
 
-import tomllib
-
 import pytest
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.hydra_config import HydraConfig
 
+from fedlocal.config.compose import KNOWN_COMPOSITIONS
 from fedlocal.flower import runtime
 from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as client_app
@@ -27,24 +26,24 @@ def engine_in_process(monkeypatch, capsys):
     """The command's Flower app runs in this process; returns the engines that it asked for."""
     engines = []
 
-    def run_here(app, engine, on_line):
+    def run_here(self, config, composed, engine, device, on_start, on_line):
         engines.append(engine)
-        config = tomllib.loads((app / "pyproject.toml").read_text())["tool"]["flwr"]["app"][
-            "config"
-        ]
+        on_start()
         before = capsys.readouterr().out
         with monkeypatch.context() as apart:
             # The server is another process, which knows nothing of the command's.
             apart.setattr("fedlocal.config.run_banner.NOTICES", DuplicateLogFilter())
             apart.setattr(HydraConfig.instance(), "cfg", None)
             apart.setattr(GlobalHydra.instance(), "hydra", None)
+            if composed:
+                apart.setitem(KNOWN_COMPOSITIONS, config["overrides"], composed)
             run_in_process(server_app, client_app, engine.supernodes, config)
         log = capsys.readouterr().out
         print(before, end="")
         for line in log.splitlines():
             on_line(line)
 
-    monkeypatch.setattr(runtime, "run_app", run_here)
+    monkeypatch.setattr(runtime.SharedEngine, "run_job", run_here)
     # `forked_engines` can share an engine among jobs.
     monkeypatch.setattr(runtime, "find_kept_resource", lambda kind: None)
     yield engines

@@ -7,6 +7,8 @@ import pytest
 import torch
 
 from fedlocal.jobs import provenance
+from fedlocal.rounds.ledger import pack_records
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.utils import source_code
 
 
@@ -19,7 +21,11 @@ def as_written_by(folder, version, number):
     text = json.dumps({provenance.CHECKSUM: provenance.digest_json(origin)} | origin)
     (folder / "origin.json").write_text(text)
     (path,) = (folder / "checkpoint").glob("*.pt")
-    torch.save(torch.load(path) | {"format": number}, path)
+    # Earlier formats have no journal.
+    progress = load_checkpoint(path.parent, torch.device("cpu")).progress
+    records = {key: torch.from_numpy(one) for key, one in pack_records(progress.records).items()}
+    rounds = {"history": json.dumps(progress.history), "records": records}
+    torch.save(torch.load(path) | rounds | {"format": number}, path)
 
 
 class Clone:

@@ -1,6 +1,7 @@
 """Compute a node's replies, in the short-lived ClientApp process or in the node's worker."""
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from errno import ESTALE
 from functools import partial
 from pathlib import Path
@@ -38,8 +39,9 @@ from fedlocal.flower.handshake import (
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import LostError, Node, StaleError
 from fedlocal.flower.node_data import DATA, DataHistory, encode_data_size_and_version
-from fedlocal.flower.node_file import DamagedState, load_records, save_records
+from fedlocal.flower.node_file import DamagedState, load_records
 from fedlocal.flower.node_models import CLOSING
+from fedlocal.flower.node_store import MODEL, NodeStore, RecordStore, open_file_store
 from fedlocal.flower.records import (
     TrainRequest,
     decode_run_spec,
@@ -67,10 +69,12 @@ from fedlocal.flower.split_status import RECORDED, add_split_status
 from fedlocal.flower.transport import Machine
 from fedlocal.flower.used_files import get_or_create_file_tracker
 from fedlocal.methods.simulation import AnySimulation, get_device
+from fedlocal.migrations.deployment import read_earlier_node_states
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.simulation import Simulation, find_lr_schedule_round
 from fedlocal.utils.determinism import use_cudnn_determinism
 from fedlocal.utils.device import describe_device
+from fedlocal.vectors.trees import leaves
 
 _TRANSIENT_ERRORS = MemoryError, OutOfMemoryError, TimeoutError, ConnectionError
 
@@ -165,7 +169,7 @@ def handle_with_node(
         reply = encode_refusal(error.cause, str(error))
     except Exception as error:
         append_error(site.folder, error)
-        reply = encode_refusal(REQUEST_FAILED, _describe_error_for_server(node, error))
+        reply = encode_refusal(REQUEST_FAILED, _describe_error_for_server(node, site, error))
         if is_data_loading_error(error):
             _flag_transient_or_data_fault(reply, error)
     if node_request.kind == "query":
@@ -195,14 +199,15 @@ def _flag_transient_or_data_fault(refusal: RecordDict, error: Exception) -> None
     flag_refusal_as_unreadable_data(refusal)
 
 
-def _describe_error_for_server(node: Node | MethodNode, error: Exception) -> str:
+def _describe_error_for_server(node: Node | MethodNode, site: OwnSite, error: Exception) -> str:
     """Return the text that the server may see about an error in handling its request.
 
     With local data or secure aggregation, the error is logged locally and the text is redacted.
     Otherwise data read errors and malformed messages are described in full, and any other error is
     re-raised for Flower to report.
     """
-    if node.is_masked or node.data_digest:
+    # A node of the engine has no folder, and no log that the user would see.
+    if node.data_digest or (node.is_masked and site.folder):
         return log_and_redact_error(error)
     if is_data_loading_error(error):
         # All machines have these data, so the error text reveals nothing.
@@ -274,26 +279,35 @@ def _dispatch_request(
         if history is not None and history.is_empty:
             history.register_version(node.data_digest, num_rows, report)
     request = decode_train_request(content)
-    file = Path(node_request.state) / f"{request.run}.npz" if node_request.state else None
-    old_records = load_records(file) if file else stored_records
-    task = SiteTask(node_request, request, old_records, masker, site, limits)
     responder = StrategyResponder(node) if isinstance(node, Node) else node
-    if is_closing and site.folder:
-        responder.save_models(task)
-        return encode_reply([b"\1"] * len(request.delivery.plan.members))
-    reply, new_records, losses, scores = responder.respond(task)
-    if history is not None:
-        history.record_used_files(data_version)
-    if new_records is not None and file is not None:
-        save_records(new_records, file)
-    elif new_records is not None:
-        stored_records.update(new_records)
-    if new_records is not None and len(request.delivery.plan.members) and (site.folder or num_rows):
+    with _open_store(node, node_request, request.run) as store:
+        task = SiteTask(node_request, request, store, masker, site, limits)
+        if is_closing and site.folder:
+            responder.save_models(task)
+            return encode_reply([b"\1"] * len(request.delivery.plan.members))
+        reply, states, losses, scores = responder.respond(task)
+        if history is not None:
+            history.record_used_files(data_version)
+        if states is not None:
+            models = [key for key in states if key[0] == MODEL]
+            store.write(states, [*request.delivery.list_counted_states(), *models])
+    if states is not None and len(request.delivery.plan.members) and (site.folder or num_rows):
         _log_site_event(site, _describe_round(request, node.sim, losses))
     if num_rows:
         for score in scores:
             append_event(site.folder, _describe_score(request, score))
     return reply
+
+
+def _open_store(
+    node: Node | MethodNode, node_request: NodeRequest, run: str
+) -> AbstractContextManager[NodeStore]:
+    """Open the node's states of a run: in its state folder, or else in Flower's context."""
+    if not node_request.state:
+        return nullcontext(RecordStore(node_request.kept, run))
+    folder = Path(node_request.state)
+    read_first = partial(read_earlier_node_states, folder, run, node, load_records, leaves)
+    return open_file_store(folder, run, read_first)
 
 
 def _describe_score(request: TrainRequest, score: ClientScore) -> str:

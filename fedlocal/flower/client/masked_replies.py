@@ -16,7 +16,8 @@ from fedlocal.flower.client.sum_history import (
 )
 from fedlocal.flower.handshake import read_run_token
 from fedlocal.flower.limits.settings import Limits
-from fedlocal.flower.node import NO_ROUND, Node, NodeState, StaleError
+from fedlocal.flower.node import Node, StaleError
+from fedlocal.flower.node_store import NO_ROUND, NodeStore
 from fedlocal.flower.records import TrainRequest, read_restart_seed
 from fedlocal.flower.refusals import OUT_OF_RANGE, Declined, Refused, encode_refusal
 from fedlocal.flower.secure.lost_sites import (
@@ -209,18 +210,18 @@ def check_secure_aggregation_weights(
 
 def begin_masked_round(
     session: MaskedSumSession,
-    state: NodeState,
+    store: NodeStore,
     request: TrainRequest,
     content: RecordDict,
     node_folder: str,
-) -> NodeState:
-    """Record a secure aggregation round on disk, and return the client state to train from.
+) -> bool:
+    """Record a secure aggregation round on disk; return whether to reset the control variates.
 
-    If sites have dropped out since the clients last trained, their control variates are reset.
+    They are reset if sites have dropped out since the clients last trained.
 
     Args:
         session: The validated secure aggregation request.
-        state: The stored state of the node's clients.
+        store: The stored states of the node's clients.
         request: The decoded training request.
         content: The server's raw message, which lists the sites that have dropped out.
         node_folder: The folder with the site's history of sums.
@@ -235,8 +236,7 @@ def begin_masked_round(
     if lost and has_full_batch_client(node.sim, node.clients):
         raise Declined(FULL_BATCH_REASON)
     last_round_with_others = check_and_record_masked_round(
-        node_folder, node, request, roster, original_sites or roster.keys, int(state.rounds.max())
+        node_folder, node, request, roster, original_sites or roster.keys, store.find_last_round()
     )
     # Control variates that were computed with other sites do not add up to the server's.
-    is_outdated = lost and request.delivery.counted_rounds.max() <= last_round_with_others
-    return node.reset_corrections(state) if is_outdated else state
+    return bool(lost and request.delivery.counted_rounds.max() <= last_round_with_others)

@@ -1,8 +1,4 @@
-"""Train and evaluate a node's clients in a run of a `fedlocal.Method`.
-
-As in `flower/node.py`, the node keeps each client's state before and after its last round, and a
-request names the round that the server has counted.
-"""
+"""Train and evaluate a node's clients in a run of a `fedlocal.Method`."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,8 +7,6 @@ from functools import cached_property
 from pathlib import Path
 from traceback import print_exception
 
-import numpy as np
-from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 from torch import nn
 
 from fedlocal.config.errors import describe_user_code_error
@@ -28,8 +22,9 @@ from fedlocal.flower.method_payloads import (
     encode_scores_by_eval_set,
     encode_update,
 )
-from fedlocal.flower.node import NO_ROUND, LostError
+from fedlocal.flower.node import LostError
 from fedlocal.flower.node_models import write_models
+from fedlocal.flower.node_store import CLIENT, NO_ROUND, NodeStore, StateKey
 from fedlocal.flower.records import TrainRequest, encode_reply, read_batch_positions
 from fedlocal.flower.refusals import HookFailed, log_and_redact_error
 from fedlocal.methods.clients import ClientRunner
@@ -40,10 +35,6 @@ from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.rounds.metrics import LOCAL_LOSS
 from fedlocal.runs.results.method_files import list_trainable_param_names
 from fedlocal.utils.arrays import IntArray
-
-# Names of the records with the states, and with the token of their run.
-STATES_RECORD = "method states"
-RUN_RECORD = "method run"
 
 
 @dataclass(frozen=True, eq=False)
@@ -74,63 +65,44 @@ class MethodNode(Responder):
 
     def respond(self, task: SiteTask) -> Response:
         if task.request.delivery.plan.scores:
-            return self._score_clients(task.request, task.records)
+            return self._score_clients(task.request, task.store)
         check_round_plan_allowed(self.sim, task.request.delivery.plan, task.limits)
         positions = read_batch_positions(task.message.content, self.sim.batch_order)
-        return self._train_clients(task.request, task.records, positions)
+        return self._train_clients(task.request, task.store, positions)
 
     def _train_clients(
-        self, request: TrainRequest, records: RecordDict, positions: IntArray | None
+        self, request: TrainRequest, store: NodeStore, positions: IntArray | None
     ) -> Response:
         """Train the requested clients; return their updates, new states and losses.
 
         Args:
             request: The server's request.
-            records: The stored client states.
+            store: The stored client states.
             positions: Each client's position in its batch sequence; None with `batch_order=round`.
         """
         plan = request.delivery.plan
         index = request.delivery.plan.round_index
         payloads = []
         steps = RoundSteps(index, plan.first_step, int(plan.steps.max(initial=1)))
-        states = _read_serialized_client_states(records, request.run)
+        states = dict[StateKey, bytes]()
         losses = []
-        for row, (client, counted, message, stored) in enumerate(
-            self._decode_client_inputs(request, states)
-        ):
+        for row, (client, message, stored) in enumerate(self._decode_client_inputs(request, store)):
             position = 0 if positions is None else int(positions[row])
             with self._wrap_hook_errors():
                 update = self._runner.train(client, steps, message, stored, position)
             payloads.append(encode_update(update, index + 1))
             if LOCAL_LOSS in update.logs:
                 losses.append(update.logs[LOCAL_LOSS])
-            old_states = states.get(client, {})
-            states[client] = {} if counted == NO_ROUND else {counted: old_states[counted]}
             if update.stored is not None:
-                states[client][index] = Array(
-                    np.frombuffer(encode_payload(update.stored), np.uint8)
-                )
-        arrays = {
-            f"{client_id} {round_index}": array
-            for client_id, by_round in states.items()
-            for round_index, array in by_round.items()
-        }
-        new_records = RecordDict(
-            {
-                STATES_RECORD: ArrayRecord(arrays),
-                RUN_RECORD: ConfigRecord({RUN_RECORD: request.run}),
-            }
-        )
-        return Response(encode_reply(payloads), new_records, losses)
+                states[CLIENT, client, index] = encode_payload(update.stored)
+        return Response(encode_reply(payloads), states, losses)
 
-    def _score_clients(self, request: TrainRequest, records: RecordDict) -> Response:
+    def _score_clients(self, request: TrainRequest, store: NodeStore) -> Response:
         """Score each requested client with the received model, or else with its personal model."""
         round_number = request.delivery.plan.round_index
         payloads = []
         client_scores = []
-        for client, _, model, stored in self._decode_client_inputs(
-            request, _read_serialized_client_states(records, request.run)
-        ):
+        for client, model, stored in self._decode_client_inputs(request, store):
             with self._wrap_hook_errors():
                 scores = self._runner.score(
                     client, round_number, None if model == EMPTY_PAYLOAD else model, stored
@@ -142,14 +114,11 @@ class MethodNode(Responder):
 
     def save_models(self, task: SiteTask) -> None:
         request = task.request
-        records = task.records
         content = task.message.content
         site = task.site.name
         home = Path(task.site.folder)
-        members = self._decode_client_inputs(
-            request, _read_serialized_client_states(records, request.run)
-        )
-        models = (self._load_model(client, model, stored) for client, _, model, stored in members)
+        members = self._decode_client_inputs(request, task.store)
+        models = (self._load_model(*member) for member in members)
         parts = ((model, list_trainable_param_names(model), {}) for model in models)
         write_models(parts, self.sim.keeps_models, self, request, content, site, home)
 
@@ -161,24 +130,25 @@ class MethodNode(Responder):
             return self._runner.load_global_model(model)
 
     def _decode_client_inputs(
-        self, request: TrainRequest, states: dict[int, dict[int, Array]]
-    ) -> Iterator[tuple[int, int, Packed, Packed | None]]:
+        self, request: TrainRequest, store: NodeStore
+    ) -> Iterator[tuple[int, Packed, Packed | None]]:
         """Decode the inputs of each requested client.
 
         Yields:
-            The client's id, its last round that the server has counted, the server's payload for
-            the client, and the client's state after that round (None before its first round).
+            The client's id, the server's payload for it, and its state after its last round that
+            the server has counted (None before its first round).
         """
         delivery = request.delivery
-        members = zip(delivery.plan.members.tolist(), delivery.counted_rounds.tolist(), strict=True)
-        for (client, counted), row in zip(members, delivery.model_indices.tolist(), strict=True):
+        keys = delivery.list_counted_states()
+        for key, row in zip(keys, delivery.model_indices.tolist(), strict=True):
+            _, client, counted = key
             if client not in self.clients or row not in range(len(delivery.payloads)):
                 raise ValueError(f"it asks for client {client}, which is not on this node")
-            if counted != NO_ROUND and counted not in states.get(client, ()):
+            stored = None if counted == NO_ROUND else store.read(key)
+            if counted != NO_ROUND and stored is None:
                 raise LostError(f"this node has lost the state that client {client} keeps")
-            stored = None if counted == NO_ROUND else states[client][counted].numpy().tobytes()
             state = None if stored is None else decode_payload(stored)[0]
-            yield client, counted, decode_payload(delivery.payloads[row])[0], state
+            yield client, decode_payload(delivery.payloads[row])[0], state
 
     @contextmanager
     def _wrap_hook_errors(self) -> Iterator[None]:
@@ -208,19 +178,3 @@ def _split_error_location(error: Exception) -> tuple[str, str]:
         location, _, reason = str(error).partition(": ")
         return f"in {location}", reason
     return error.__notes__[-1], str(error)
-
-
-def _read_serialized_client_states(
-    records: RecordDict, run_token: str
-) -> dict[int, dict[int, Array]]:
-    """Return the serialized client states in a node's records, as {client: {round: state}}.
-
-    The result is empty if the records belong to a run other than the one with the token
-    `run_token`.
-    """
-    states: dict[int, dict[int, Array]] = {}
-    if records.config_records.get(RUN_RECORD, {}).get(RUN_RECORD) == run_token:
-        for key, array in records.array_records[STATES_RECORD].items():
-            client, index = map(int, key.split())
-            states.setdefault(client, {})[index] = array
-    return states

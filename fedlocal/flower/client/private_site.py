@@ -23,7 +23,8 @@ from fedlocal.flower.limits.required_settings import (
     read_pinned_preprocessing,
 )
 from fedlocal.flower.limits.settings import Limits
-from fedlocal.flower.node import Node, NodeState
+from fedlocal.flower.node import Node
+from fedlocal.flower.node_store import NodeStore
 from fedlocal.flower.noise_reports import (
     MAX_NOISE_FACTOR,
     NOISE,
@@ -205,11 +206,11 @@ def check_dp_sgd_request(node: Node, request: TrainRequest, content: RecordDict)
 
 
 def charge_steps_to_privacy_budget(
-    node: Node, state: NodeState, request: TrainRequest, limits: Limits
+    node: Node, store: NodeStore, request: TrainRequest, limits: Limits
 ) -> AbstractContextManager[None]:
     """Deduct the cost of a request's DP-SGD steps from the site's privacy budget, if it has one.
 
-    The request is first decoded against the node's `state`, so a damaged or stale one costs
+    The request is first decoded against the node's `store`, so a damaged or stale one costs
     nothing.
 
     Returns:
@@ -223,6 +224,6 @@ def charge_steps_to_privacy_budget(
     if steps[0] < 1:
         raise Declined("the request has no steps")
     # A damaged or stale request fails here, at no cost.
-    _ = node.receive_broadcast(state, request.delivery).states
+    _ = node.receive_broadcast(store, request.delivery).states
     charge_privacy_budget(limits, request.run, private.noise, private.rate, int(steps[0]))
     return private.allowance.grant(int(steps[0]))

@@ -7,6 +7,7 @@ from flwr.app import RecordDict
 
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.limits.settings import Limits
+from fedlocal.flower.node_store import NodeStore, States
 from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.secure.masks import Masker
 from fedlocal.rounds.evaluations.scoring import ClientScore
@@ -18,7 +19,7 @@ class SiteTask(NamedTuple):
     Attributes:
         message: The raw message, with the node's settings.
         request: The request decoded from that message.
-        records: The stored states of the node's clients.
+        store: The stored states of the node's clients.
         masker: The site's secure aggregation keys; None without secure aggregation.
         site: The site's name, folders and rules.
         limits: The site's limits on what it releases.
@@ -26,7 +27,7 @@ class SiteTask(NamedTuple):
 
     message: NodeRequest
     request: TrainRequest
-    records: RecordDict
+    store: NodeStore
     masker: Masker | None
     site: OwnSite
     limits: Limits
@@ -37,13 +38,13 @@ class Response(NamedTuple):
 
     Attributes:
         reply: The content of the reply to the server.
-        records: After training, the client states to store; otherwise None.
+        states: After training, the new states to store; otherwise None.
         losses: After training, the clients' local losses, if known.
         scores: After an evaluation, each client's scores on its local test examples.
     """
 
     reply: RecordDict
-    records: RecordDict | None = None
+    states: States | None = None
     losses: Sequence[float] = ()
     scores: Sequence[ClientScore] = ()
 

@@ -1,6 +1,6 @@
 """Train and evaluate a node's clients in a run of a `Strategy`."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from flwr.app import RecordDict
@@ -26,8 +26,6 @@ from fedlocal.flower.node import Node
 from fedlocal.flower.node_models import save_final_models
 from fedlocal.flower.records import (
     TrainRequest,
-    decode_node_state,
-    encode_node_state,
     encode_reply,
     encode_score,
     read_batch_positions,
@@ -65,8 +63,7 @@ class StrategyResponder(Responder):
         content = task.message.content
         site = task.site
         node = self._apply_restart(content)
-        state = decode_node_state(task.records, task.request.run, node.init())
-        save_final_models(node, state, task.request, content, site.name, Path(site.folder))
+        save_final_models(node, task.store, task.request, content, site.name, Path(site.folder))
 
     def _apply_restart(self, content: RecordDict) -> Node:
         """Return the node, reseeded if the request belongs to a restarted private run."""
@@ -76,18 +73,17 @@ class StrategyResponder(Responder):
 
 def _compute_response(node: Node, task: SiteTask) -> Response:
     """Enforce the site's rules, and compute the requested scores, models, gradients or updates."""
-    node_request, request, records, masker, site, limits = task
-    state = decode_node_state(records, request.run, node.init())
+    node_request, request, store, masker, site, limits = task
     delivery = request.delivery
     node = apply_requested_noise_increase(node, node_request.content, limits)
     check_dp_sgd_request(node, request, node_request.content)
     if delivery.plan.scores:
-        scores = [*node.score_clients(state, delivery)]
+        scores = [*node.score_clients(store, delivery)]
         return Response(encode_reply([*map(encode_score, scores)]), scores=scores)
     masked_sum = masker and open_masked_sum_session(masker, node, node_request, request)
     if node_request.kind == "evaluate":
         return Response(
-            _encode_vector_reply(node, request, node.compute_start_models(state, delivery))
+            _encode_vector_reply(node, request, node.compute_start_models(store, delivery))
         )
     positions = read_batch_positions(node_request.content, node.sim.batch_order)
     if limits.least_rows and get_site_dp_mechanism(node) is None:
@@ -95,21 +91,22 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
     if masked_sum:
         check_secure_aggregation_weights(masked_sum, request, limits)
     if masked_sum and site.folder:
-        state = begin_masked_round(masked_sum, state, request, node_request.content, site.folder)
+        if begin_masked_round(masked_sum, store, request, node_request.content, site.folder):
+            node = replace(node, resets_corrections=True)
     if delivery.plan.gradients_only:
-        gradients = node.compute_gradients(state, delivery)
+        gradients = node.compute_gradients(store, delivery)
         if masked_sum:
             return Response(masked_sum.mask_gradients(gradients))
         return Response(_encode_vector_reply(node, request, gradients))
-    with charge_steps_to_privacy_budget(node, state, request, limits):
-        new_state, uploads = node.train(state, delivery, positions)
+    with charge_steps_to_privacy_budget(node, store, request, limits):
+        states, uploads = node.train(store, delivery, positions)
     reply = (
         masked_sum.mask_uploads(uploads)
         if masked_sum
         else _encode_upload_reply(node, request, uploads)
     )
     losses = () if uploads is None or node.sim.objective.private else uploads.loss.tolist()
-    return Response(reply, encode_node_state(request.run, new_state), losses)
+    return Response(reply, states, losses)
 
 
 def _encode_upload_reply(

@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 
 from fedlocal.flower.client.private_site import has_secret_dp_noise
-from fedlocal.flower.node import NO_ROUND, Node
+from fedlocal.flower.node import Node
+from fedlocal.flower.node_store import NO_ROUND
 from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import Declined
 from fedlocal.flower.roster import Roster

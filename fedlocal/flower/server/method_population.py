@@ -14,7 +14,8 @@ from fedlocal.flower.method_payloads import (
     decode_update,
     encode_payload,
 )
-from fedlocal.flower.node import NO_ROUND, Delivery, map_clients_to_partitions
+from fedlocal.flower.node import Delivery, map_clients_to_partitions
+from fedlocal.flower.node_store import NO_ROUND
 from fedlocal.flower.records import TrainRequest, encode_train_request
 from fedlocal.flower.server.quorum import request_until_quorum
 from fedlocal.flower.server.remote_population import RemoteSites

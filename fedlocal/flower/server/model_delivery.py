@@ -9,8 +9,9 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from fedlocal.flower.method_payloads import EMPTY_PAYLOAD
-from fedlocal.flower.node import NO_ROUND, Delivery, list_partition_clients
+from fedlocal.flower.node import Delivery, list_partition_clients
 from fedlocal.flower.node_models import encode_global_model, encode_run_end_notice
+from fedlocal.flower.node_store import NO_ROUND
 from fedlocal.flower.records import RunSpec, TrainRequest, encode_train_request
 from fedlocal.flower.server.method_population import MethodNodes
 from fedlocal.flower.server.quorum import RequestWriter, request_until_quorum
@@ -93,7 +94,6 @@ def deliver_models(
         write,
         lambda *_: True,
         min_replies=0,
-        may_reset_states=False,
     )
     served = [p for p, ids in clients.items() if {*ids.tolist()} <= written.keys()]
     for partition in served:

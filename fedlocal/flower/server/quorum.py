@@ -73,9 +73,10 @@ def request_until_quorum(
     serialize: RequestWriter,
     decode: PayloadReader,
     min_replies: int | None,
-    may_reset_states: bool = True,
 ) -> tuple[dict[int, Any], IntArray]:
     """Send requests to the sites, and retry until a quorum has given usable replies.
+
+    Nothing is sent while too few sites are connected, so that none pays for a round in vain.
 
     Args:
         sim: The run.
@@ -87,8 +88,6 @@ def request_until_quorum(
         min_replies: The quorum: how many sites must answer, capped at the number of sites with
             selected clients. None requires a reply to every request, even one that only delivers
             the model.
-        may_reset_states: Whether a site that has lost its clients' states may restart from initial
-            ones.
 
     Returns:
         The decoded payloads by client, and the clients that have received the broadcast.
@@ -109,20 +108,20 @@ def request_until_quorum(
     tracing = sim.tracing if isinstance(sim, Simulation) else None
     # The closing message needs no site, so no fault ends it.
     watched = quorum_sites if needed else ()
-    refusals = dict[int, RecordDict]()
+    on_lost_state = "retry" if not needed else "reset" if registry.faults.are_tolerated else "stop"
     while pending:
         present = registry.poll_connected()
         registry.check_data_faults(watched, {}, len(quorum_sites) - needed)
-        asked = {p: request for p, request in pending.items() if p in present}
+        can_count = len((answered | present) & quorum_sites) >= needed
+        asked = {p: request for p, request in pending.items() if can_count and p in present}
         reader = _ReplyDecodingState(decode, _compute_max_parallel_downloads(sim), {})
         replies = send_requests_once(
             registry, message_type, asked, serialize(asked), reader, tracing
         )
         processed = decode_replies_and_plan_retries(
-            sim, asked, replies, decode, registry.sites, may_reset_states, reader.values
+            sim, asked, replies, decode, registry.sites, on_lost_state, reader.values
         )
         registry.check_data_faults(watched, replies, len(quorum_sites) - needed)
-        refusals |= replies
         values |= processed.values
         reached = np.union1d(reached, processed.reached)
         answered |= asked.keys() - processed.retries.keys()
@@ -137,16 +136,9 @@ def request_until_quorum(
             pending = {p: one for p, one in pending.items() if p in retryable}
         elif not retryable:
             is_failing = any(one.attempts >= FAST_ATTEMPTS for one in pending.values())
-            wait.pause(
-                quorum_sites & {*pending}, MAX_RETRY_SECONDS if is_failing else MAX_POLL_SECONDS
-            )
+            missing = (quorum_sites & {*pending}) - (set() if can_count else present)
+            wait.pause(missing, MAX_RETRY_SECONDS if is_failing else MAX_POLL_SECONDS)
     registry.mark_awaited(())
-    if message_type == "train":
-        registry.faults.count_round(
-            {registry.sites[p].name for p in answered & quorum_sites},
-            {registry.sites[p].name: one for p, one in refusals.items()},
-            any(one.plan.gradients_only for one in requests.values()),
-        )
     return values, reached
 
 

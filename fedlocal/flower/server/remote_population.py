@@ -12,7 +12,8 @@ from flwr.app import RecordDict
 from rich.filesize import decimal
 from torch import Tensor
 
-from fedlocal.flower.node import NO_ROUND, map_clients_to_partitions
+from fedlocal.flower.node import map_clients_to_partitions
+from fedlocal.flower.node_store import NO_ROUND
 from fedlocal.flower.records import decode_score
 from fedlocal.flower.server.attendance import summarize_sites
 from fedlocal.flower.server.evaluation_cache import EvaluationCache
@@ -65,11 +66,11 @@ class RemoteSites(SitePopulation):
     Attributes:
         registry: The sites and their nodes.
         min_nodes: The number of sites that must answer for a round to count, capped at the number
-            asked. A strategy that needs every client always waits for all sites.
+            asked; None for all of them.
     """
 
     registry: SiteRegistry
-    min_nodes: int = 1
+    min_nodes: int | None = None
 
     @property
     def node_devices(self) -> tuple[str, ...]:
@@ -258,10 +259,9 @@ class FlowerNodes(RemoteSites):
     ) -> tuple[dict[int, Any], IntArray]:
         """Return the members' replies by client, and the clients that got the broadcast."""
         self.registry.check_stop()
-        min_sites = None if needs_all_sites(sim) else self.min_nodes
         self.cache.clear()
         with self.count_training_bytes(sim.evaluate.every):
-            return self._gather_replies("train", sim, state, plan, read, min_sites)
+            return self._gather_replies("train", sim, state, plan, read, self.min_nodes)
 
     def _gather_replies(
         self,

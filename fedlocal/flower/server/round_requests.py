@@ -2,15 +2,16 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 from flwr.app import RecordDict
 from torch import Tensor
 
 from fedlocal.flower.eager_steps import add_eager_fallback_flag
-from fedlocal.flower.node import NO_ROUND, Delivery, list_partition_clients
+from fedlocal.flower.node import Delivery, list_partition_clients
 from fedlocal.flower.node_data import DATA, encode_data_size_and_version
+from fedlocal.flower.node_store import NO_ROUND
 from fedlocal.flower.noise_reports import add_expected_dp_settings
 from fedlocal.flower.records import (
     BROADCAST,
@@ -43,6 +44,9 @@ log = get_logger(__name__)
 
 # Reader of one client's payload; raises ValueError if it cannot be used.
 PayloadReader = Callable[[int, bytes], Any]
+# If a site has lost its clients' states, the server stops, resets them if the method allows it, or
+# treats the reply as any other failed one.
+LostStatePolicy = Literal["stop", "reset", "retry"]
 
 
 class RemoteClients(NamedTuple):
@@ -203,7 +207,7 @@ def decode_replies_and_plan_retries(
     replies: dict[int, RecordDict],
     decode: PayloadReader,
     sites: Sequence[Site],
-    may_reset_states: bool = True,
+    on_lost_state: LostStatePolicy = "reset",
     decoded_replies: Mapping[int, dict[int, Any]] | None = None,
 ) -> ProcessedReplies:
     """Decode the sites' replies, and build a retry request for each site without a usable one.
@@ -214,8 +218,7 @@ def decode_replies_and_plan_retries(
         replies: The undecoded replies, by partition id.
         decode: Decodes (client id, payload bytes).
         sites: The run's sites, by partition id.
-        may_reset_states: Whether a site that has lost its clients' states may restart from initial
-            ones.
+        on_lost_state: What follows if a site has lost its clients' states.
         decoded_replies: Replies that were decoded on arrival, by partition id and then by client.
 
     Raises:
@@ -231,7 +234,7 @@ def decode_replies_and_plan_retries(
         else:
             name = sites[partition].name
             outcome = _decode_reply_and_plan_retry(
-                sim, request, replies.get(partition), decode, name, may_reset_states
+                sim, request, replies.get(partition), decode, name, on_lost_state
             )
         values |= outcome.values
         if outcome.reached:
@@ -261,7 +264,7 @@ def _decode_reply_and_plan_retry(
     reply: RecordDict | None,
     decode: PayloadReader,
     site_name: str,
-    may_reset_states: bool,
+    on_lost_state: LostStatePolicy,
 ) -> ReplyOutcome:
     """Decode one site's reply to a request, and decide whether and how to retry.
 
@@ -271,8 +274,7 @@ def _decode_reply_and_plan_retry(
         reply: The reply, which may report an error; None if none arrived.
         decode: Decodes (client id, payload bytes).
         site_name: The site's name, for messages.
-        may_reset_states: Whether a site that has lost its clients' states may restart from initial
-            ones.
+        on_lost_state: What follows if a site has lost its clients' states.
 
     Raises:
         RuntimeError: The site has lost a state that the strategy needs.
@@ -290,8 +292,13 @@ def _decode_reply_and_plan_retry(
             log.warning("site %s cannot run %s: %s", site_name, _format_round(request.plan), text)
         if cause == STALE_MODEL and not request.whole:
             retry = request._replace(whole=True)
-        elif cause == LOST_STATE and may_reset_states and not request.resets_state:
-            retry = _build_state_reset_request(sim, request, text, site_name)
+        elif cause == LOST_STATE and on_lost_state != "retry" and not request.resets_state:
+            _check_states_can_reset(sim, text, site_name, on_lost_state == "reset")
+            members = request.plan.members.tolist()
+            log.warning(
+                "the clients %s of site %s restart from their initial state", members, site_name
+            )
+            retry = request._replace(resets_state=True)
         return ReplyOutcome({}, False, retry)
     return _build_reply_outcome(
         request, decode_reply_values(request.plan, reply, decode, site_name)
@@ -347,27 +354,23 @@ def _format_round(plan: RoundPlan) -> str:
     return f"round {plan.round_index + (not is_evaluation)}"
 
 
-def _build_state_reset_request(
-    sim: AnySimulation, request: Request, reason: str, site_name: str
-) -> Request:
-    """Return a retry request that makes a site restart its clients from their initial states.
+def _check_states_can_reset(
+    sim: AnySimulation, reason: str, site_name: str, is_tolerated: bool
+) -> None:
+    """Raise RuntimeError unless a site's clients may restart from their initial states.
 
-    This is used when the site reports, with the text `reason`, that it has lost these states.
-    Losing an error feedback residual or momentum only costs some progress.
-
-    Raises:
-        RuntimeError: The states cannot be reset, because they must match the server's: they hold a
-            drift, a control variate or a model, or belong to a `fedlocal.Method`.
+    Losing an error feedback residual or momentum only costs some progress, which a run with
+    `runtime.min_nodes` tolerates. Other states must match the server's: they hold a drift, a
+    control variate or a model, or belong to a `fedlocal.Method`. `reason` is the site's text.
     """
     client = sim.init_client_state() if isinstance(sim, Simulation) else None
-    if client is None or any(
+    is_needed = client is None or any(
         True for _ in leaves((client.correction, client.mixing, client.personal))
-    ):
+    )
+    if is_needed or not is_tolerated:
+        remedy = "" if is_needed else ". With runtime.min_nodes, they restart without that state"
         raise RuntimeError(
             f"the run cannot continue: at site {site_name}, {reason}, and the method needs"
             " that state. Start SuperNodes with 'state=FOLDER' in --node-config, so that the"
-            " state survives a restart"
+            f" state survives a restart{remedy}"
         )
-    members = request.plan.members.tolist()
-    log.warning("the clients %s of site %s restart from their initial state", members, site_name)
-    return request._replace(resets_state=True)

@@ -29,16 +29,13 @@ class SiteFaultPolicy:
         are_tolerated: True if the run continues despite faults while enough other sites answer.
         needs_all_sites: True if the run cannot do without any site, so that error messages do not
             suggest `runtime.min_nodes`.
-        counts_refusals_once: True if one error reply counts as one failed round, however many
-            rounds pass until the site's next handshake ends.
     """
 
     def __init__(self) -> None:
         self.are_tolerated = True
         self.needs_all_sites = False
-        self.counts_refusals_once = False
         self._last_refusals = dict[str, RecordDict]()
-        self._failed_rounds = Counter[tuple[str, bool]]()
+        self._failed_rounds = Counter[str]()
         # The refusals that have kept sites out of the current exchange.
         self._handshakes = dict[str, RecordDict]()
 
@@ -62,20 +59,19 @@ class SiteFaultPolicy:
         if reasons and not self.are_tolerated:
             raise self._build_error(reasons, "cannot take part")
 
-    def count_round(
-        self, answered: Collection[str], refusals: Mapping[str, RecordDict], gradients_only: bool
-    ) -> None:
-        """Count each site's consecutive failed rounds; raise NodesMissing at the limit.
+    def count_round(self, answered: Collection[str], refusals: Mapping[str, RecordDict]) -> None:
+        """Count a site's consecutive failed rounds of real arrivals; raise NodesMissing at a limit.
+
+        One error reply counts once, however many rounds pass until the site's next handshake ends.
 
         Args:
             answered: Names of the sites that gave a usable reply.
             refusals: The sites' refusals, by name.
-            gradients_only: Whether this was a gradient exchange, which has a separate count.
         """
         for name in answered:
-            del self._failed_rounds[name, gradients_only]
+            del self._failed_rounds[name]
         for name, refusal in {**refusals, **self._handshakes}.items():
-            if self.counts_refusals_once and self._last_refusals.get(name) is refusal:
+            if self._last_refusals.get(name) is refusal:
                 continue
             self._last_refusals[name] = refusal
             has_failed = name not in answered and read_refusal_cause(refusal) in (
@@ -83,8 +79,8 @@ class SiteFaultPolicy:
                 RUN_MISMATCH,
             )
             if has_failed and not self.are_tolerated:
-                self._failed_rounds[name, gradients_only] += 1
-                if self._failed_rounds[name, gradients_only] >= MAX_FAILED_ROUNDS:
+                self._failed_rounds[name] += 1
+                if self._failed_rounds[name] >= MAX_FAILED_ROUNDS:
                     problem = f"has failed in {MAX_FAILED_ROUNDS} consecutive rounds"
                     raise self._build_error(_read_refusal_reasons({name: refusal}), problem)
 

@@ -56,6 +56,8 @@ log = get_logger(__name__)
 
 # Node id of a site that has not completed the handshake.
 NO_NODE = 0
+# Time limit of a site's answer in a deployment that states none.
+SITE_TIMEOUT_SECONDS = 600.0
 # Seconds for which a run that could start still waits for its other sites.
 GRACE_SECONDS = 15.0
 # Longest pause in seconds between two polls for nodes, and between two handshakes with a node that
@@ -93,7 +95,7 @@ class SiteRegistry:
 
     grid: Grid
     run_spec: RunSpec
-    timeout_seconds: float = 600.0
+    timeout_seconds: float = SITE_TIMEOUT_SECONDS
     patience_seconds: float = 600.0
     token: str = field(default_factory=lambda: uuid4().hex)
     sites: list[Site] = field(default_factory=list)
@@ -173,6 +175,9 @@ class SiteRegistry:
             if self._is_folder_free():
                 self.save()
             if is_complete:
+                if not (is_new or self.faults.are_tolerated):
+                    # These errors have the remedies for a run that has begun.
+                    self._check_faults(range(len(self.sites)), {}, spare=0)
                 raise NodesMissing(
                     f"the run is refused by {describe_handshake_refusals(self._excluded)}"
                 )
@@ -232,7 +237,6 @@ class SiteRegistry:
         """Make handshakes non-blocking; a site then joins at the first poll after its answer."""
         if self._handshakes is None:
             self._handshakes = PendingHandshakes(self.grid, self.timeout_seconds, self.exchanged)
-            self.faults.counts_refusals_once = True
 
     def wait(self, seconds: float) -> None:
         """Pause; raise Stopped if the operator has asked the run to stop."""
@@ -263,10 +267,13 @@ class SiteRegistry:
         """Return the error for a run that timed out while waiting for these sites."""
         reasons = describe_handshake_refusals(self._excluded)
         refusals = f"; it is refused by {reasons}" if reasons else ""
+        present = len(self.sites) - len(missing)
+        can_spare = present > 0 and not self.faults.needs_all_sites
+        remedy = f"; to go on without a site, add runtime.min_nodes={present}" if can_spare else ""
         return NodesMissing(
             f"the run needs {format_count(needed, 'site')}, and has had no usable answer from"
             f" {format_site_names(missing)} for {self.patience_seconds:g} s"
-            f" (runtime.patience_seconds){refusals}. {RESUMABLE}"
+            f" (runtime.patience_seconds){refusals}. {RESUMABLE}{remedy}"
         )
 
     def _check_faults(

@@ -10,7 +10,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.sites import Site
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.methods.simulation import AnySimulation, get_device
-from fedlocal.migrations.deployment import find_superseded_site_rule
+from fedlocal.migrations.deployment import find_lost_clients, find_superseded_site_rule
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import is_finished
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
@@ -27,6 +27,7 @@ def check_follows_present_rules(
     sites: Sequence[Site],
     sim: AnySimulation,
     build_for_sites: Callable[[], AnySimulation],
+    min_nodes: int | None,
 ) -> None:
     """Raise ConfigError if a run needs further rounds, and may have followed a superseded rule.
 
@@ -35,6 +36,7 @@ def check_follows_present_rules(
         sites: Its stored sites.
         sim: The run as it is built without the sites.
         build_for_sites: Builds the run with the sites' row counts.
+        min_nodes: The present `runtime.min_nodes`.
     """
     saved = load_checkpoint(folder / CHECKPOINT, get_device(sim))
     if saved is None or is_finished(create_trainer(sim).settings, saved.progress):
@@ -45,6 +47,8 @@ def check_follows_present_rules(
     version = saved.identity.version
     has_site_noise = isinstance(sim.account, SiteAccount)
     reason = find_superseded_site_rule(version, origin.config, sites, has_site_noise)
+    if min_nodes is None:
+        reason = reason or find_lost_clients(version, origin.config, saved.progress)
     if suspects and not reason:
         sim = build_for_sites()
         saved = saved._replace(identity=update_data_digest(saved.identity, sim))

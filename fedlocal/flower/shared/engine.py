@@ -5,7 +5,7 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import NamedTuple
 
 import torch
@@ -13,6 +13,7 @@ from flwr.app import UserConfig
 
 from fedlocal.flower.app_bundle import write_app
 from fedlocal.flower.engine import EngineError, PlacedEngine, run_app_in_stages
+from fedlocal.flower.process_groups import open_subprocess_group
 from fedlocal.flower.shared.job_folder import JOB_FOLDER_KEY, SHARE_VARIABLES, EngineJob, JobFolder
 from fedlocal.utils.escaping import escape_control_characters
 
@@ -45,15 +46,25 @@ class _RunningEngine(NamedTuple):
 
 
 class SharedEngine:
-    """Runs jobs on Flower's engine, and keeps the engine running for the next job."""
+    """Runs jobs on Flower's engine, and keeps the engine running for the next job.
+
+    Attributes:
+        scratch: A folder that only its owner can open. It is deleted at `close`, and also if this
+            process is killed.
+    """
 
     def __init__(self) -> None:
-        self._running: _RunningEngine | None = None
-        self._exits = ExitStack()
+        # The engine that has completed the last job.
+        self._releasing: _RunningEngine | None = None
+        self._engine_exits = ExitStack()
+        self._guard = ExitStack()
+        self.scratch = Path(mkdtemp(prefix="fedlocal-jobs-"))
+        self._guard.enter_context(open_subprocess_group(self.scratch))
 
     def run_job(
         self,
         config: UserConfig,
+        composed: bytes,
         engine: PlacedEngine,
         device: torch.device,
         on_start: Callable[[], None],
@@ -63,6 +74,7 @@ class SharedEngine:
 
         Args:
             config: The run config of fedlocal's ServerApp and ClientApp.
+            composed: See `EngineJob`.
             engine: The nodes, cores and GPUs that the job needs.
             device: The server's device.
             on_start: Called before a new engine starts.
@@ -73,52 +85,61 @@ class SharedEngine:
         """
         variables = {**os.environ, **engine.environment}
         share = {name: variables[name] for name in SHARE_VARIABLES if name in variables}
-        job = EngineJob(config, os.getcwd(), share)
+        job = EngineJob(config, os.getcwd(), share, composed)
         engine = replace(engine, environment=_select_fixed_variables(engine.environment))
         settings = _StartSettings(engine, device, _select_fixed_variables(os.environ))
-        if self._running is not None and self._running.settings == settings:
+        running = self._await_release()
+        if running is not None and running.settings == settings:
             # The server withdraws this when it takes the job.
-            self._running.folder.set_obstacle("the engine has ended since the last job")
-            if not (obstacle := self._run_stage(self._running, job)):
+            running.folder.set_obstacle("the engine has ended since the last job")
+            if not (obstacle := self._run_stage(running, job)):
                 return
             on_line(escape_control_characters(f"WARNING: the job gets a new engine: {obstacle}"))
-        self.close()
+        self._engine_exits.close()
         on_start()
-        self._running = self._prepare_engine(settings, on_line)
-        self._run_stage(self._running, job)
+        self._run_stage(self._prepare_engine(settings, on_line), job)
 
     def close(self) -> None:
-        """End the engine's processes, if it runs, and remove its folder."""
-        self._running = None
-        self._exits.close()
+        """End the engine's processes, if it runs, and remove its folders."""
+        with self._guard, self._engine_exits:
+            # The release also ends the tracker runs that the user's code has left open.
+            self._await_release()
+
+    def _await_release(self) -> _RunningEngine | None:
+        """Return the last job's engine once it has discarded that job; None if it cannot."""
+        running, self._releasing = self._releasing, None
+        try:
+            if running is not None:
+                next(running.stages)
+        except (StopIteration, EngineError):
+            return None
+        return running
 
     def _run_stage(self, running: _RunningEngine, job: EngineJob) -> str:
         """Let an engine run a job; return why the job needs a new engine instead, or else ""."""
         running.folder.submit_job(job)
-        is_reusable = False
         try:
             next(running.stages)
-            is_reusable = not running.folder.has_job()
-        except (StopIteration, EngineError):
-            # An engine that cannot release a completed job ends, and only the engine is lost.
+            self._releasing = None if running.folder.has_job() else running
+        except EngineError:
+            # If the job is complete, only the engine is lost.
             if running.folder.has_job() and not running.folder.read_obstacle():
                 raise
         finally:
             obstacle = running.folder.read_obstacle()
-            if not is_reusable:
-                self.close()
+            if self._releasing is None:
+                self._engine_exits.close()
         return obstacle
 
     def _prepare_engine(
         self, settings: _StartSettings, on_line: Callable[[str], None]
     ) -> _RunningEngine:
         """Write the app of an engine, which starts at the first step of its generator."""
-        # Only its owner can open a temporary folder.
-        path = Path(self._exits.enter_context(TemporaryDirectory(prefix="fedlocal-jobs-")))
+        path = Path(self._engine_exits.enter_context(TemporaryDirectory(dir=self.scratch)))
         config = {JOB_FOLDER_KEY: str(path)}
         app = write_app(path / "app", "fedlocal", SHARED_SERVER_APP, SHARED_CLIENT_APP, config)
         stages = run_app_in_stages(app, settings.engine, on_line)
-        self._exits.enter_context(closing(stages))
+        self._engine_exits.enter_context(closing(stages))
         return _RunningEngine(settings, JobFolder(path), stages)
 
 

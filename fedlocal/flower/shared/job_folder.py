@@ -1,8 +1,8 @@
 """The private folder through which a command hands its jobs to a running engine."""
 
-import json
 import os
-from dataclasses import asdict, dataclass
+import pickle
+from dataclasses import dataclass
 from pathlib import Path
 
 from flwr.app import Context, RecordDict, UserConfig
@@ -27,11 +27,14 @@ class EngineJob:
         config: The run config of fedlocal's ServerApp and ClientApp.
         directory: The working directory.
         environment: The variables with the job's share of GPU memory.
+        composed: The pickled result of composing the job's overrides, which takes a tenth of a
+            second in every process that repeats it; empty if there is none.
     """
 
     config: UserConfig
     directory: str
     environment: dict[str, str]
+    composed: bytes
 
     def create_context(self, shared: Context, state: RecordDict) -> Context:
         """Return a context like `shared`, with the job's run config and the given state."""
@@ -51,7 +54,7 @@ class JobFolder:
 
     def submit_job(self, job: EngineJob) -> None:
         """Make a job the current one."""
-        write_atomically(self._job_file, json.dumps(asdict(job)))
+        write_atomically(self._job_file, pickle.dumps(job))
 
     def has_job(self) -> bool:
         """Return whether a job was submitted and has not completed."""
@@ -59,7 +62,7 @@ class JobFolder:
 
     def read_job(self) -> EngineJob:
         """Return the current job."""
-        return EngineJob(**json.loads(self._job_file.read_text(encoding="utf-8")))
+        return pickle.loads(self._job_file.read_bytes())
 
     def complete_job(self) -> None:
         """Record that the current job has ended without an error."""
@@ -88,7 +91,7 @@ class JobFolder:
 
     @property
     def _job_file(self) -> Path:
-        return self.path / "job.json"
+        return self.path / "job.pickle"
 
     @property
     def _obstacle_file(self) -> Path:

@@ -7,7 +7,7 @@ from typing import Any, cast
 from flwr.app import Context, Message, RecordDict
 from flwr.serverapp import Grid, ServerApp
 
-from fedlocal.flower.app_bundle import announce_pause
+from fedlocal.flower.app_bundle import announce_pause, print_to_launcher
 from fedlocal.flower.polling import choose_poll_interval
 from fedlocal.flower.server_app import app as job_app
 from fedlocal.flower.shared.job_folder import RELEASE_ACTION, JobFolder
@@ -58,8 +58,12 @@ class _RecordingGrid:
 
 
 @app.main()
+@print_to_launcher()
 def main(grid: Grid, context: Context) -> None:
-    """Run the jobs that the command submits, until a job fails or leaves the engine unusable."""
+    """Run the jobs that the command submits, until a job fails or leaves the engine unusable.
+
+    It pauses twice after each job, so that the command prepares the next one during the release.
+    """
     folder = JobFolder.from_context(context)
     process = ProcessState(folder)
     while True:
@@ -71,6 +75,7 @@ def main(grid: Grid, context: Context) -> None:
         # An asynchronous run ends while nodes still train.
         is_idle = job_grid.await_replies()
         folder.complete_job()
+        announce_pause()
         if not (is_idle and _release_job(job_grid, process)):
             return
         announce_pause()

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 
 from fedlocal.config.schedule_horizon import BY_STEPS_KEY
-from fedlocal.migrations.rules import RULES
+from fedlocal.migrations.rules import LOST_CLIENTS_RULE, RULES
 from fedlocal.report.overrides import SUPERSEDED_RULES, add_setting, get_run_setting_text
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.groups import group_runs
@@ -34,6 +34,15 @@ def list_superseded_rule_notes(groups: list[Group]) -> list[str]:
     causes = "; ".join(f"{name}: {rule.cause}" for name, rule in RULES.items() if name in names)
     return [
         f"runs that differ in {SUPERSEDED_RULES} are neither averaged nor tuned together ({causes})"
+    ]
+
+
+def list_lost_client_notes(runs: list[FinishedRun]) -> list[str]:
+    """Return a note for each run on Flower that went on without some of its clients."""
+    return [
+        f"run {run.label} lost clients without faults or runtime.min_nodes; repeat it"
+        for run in runs
+        if LOST_CLIENTS_RULE in run.summary.get(SUPERSEDED_RULES, ())
     ]
 
 

@@ -9,6 +9,7 @@ from fedlocal.rounds.goal import find_budget
 from fedlocal.runs.callbacks.base import Callback, Snapshot
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, Checkpointing, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.checkpoints.journal import Journal
 from fedlocal.runs.trainer import Trainer
 from fedlocal.utils.interrupt import Interrupted
 
@@ -63,6 +64,7 @@ class Checkpoints(Callback):
         self._folder = folder
         self._schedule = schedule
         self._timer = CheckpointTimer(schedule)
+        self._journal = Journal()
         self._trainer = trainer
         self._pending_signals = held
 
@@ -71,7 +73,8 @@ class Checkpoints(Callback):
         if self._pending_signals or self._timer.is_due(run.round) or saves_end:
             progress = run.compact_progress
             weights = self._trainer.collect_weights(progress.state)
-            save_checkpoint(self._folder, Checkpoint(self._identity, progress, weights))
+            checkpoint = Checkpoint(self._identity, progress, weights)
+            save_checkpoint(self._folder, checkpoint, self._journal)
             self._timer.restart()
 
     @cached_property

@@ -117,7 +117,7 @@ def test_after_a_refused_request_no_site_pays_for_a_round_beyond_the_budget(lab)
         return answer(message, context)
 
     lab.app = refuse_once
-    lab.run(f"{PRIVATE} H=10")
+    lab.run(f"{PRIVATE} H=10 runtime.min_nodes=2")
     steps = [site["steps"] for site in lab.summary()["privacy"]["sites"]]
     # West misses the first round, and its budget covers four more.
     assert lab.answered() == [2, 3, 3, 3, 3]

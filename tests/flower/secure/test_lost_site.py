@@ -127,7 +127,7 @@ def test_every_remaining_site_must_pin_the_smaller_roster(lab):
     lose(lab, "east")
     pin(lab, "north", "south")
     with pytest.raises(
-        NodesMissing, match=r"site west: .* pinned the roster of north, south, west"
+        NodesMissing, match=r"site west cannot take part: .* the roster of north, south, west"
     ):
         lab.run(RUN)
     assert lab.rounds_done() == 2

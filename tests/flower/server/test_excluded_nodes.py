@@ -87,7 +87,7 @@ def test_an_outdated_site_misses_no_round(lab, method):
 def test_an_objection_does_not_stop_the_delivery(lab):
     downgrade_south(lab, kinds=("evaluate",))
     lab.events[1] = lambda: lab.down.add("west")
-    lab.run("rounds=2")
+    lab.run("rounds=2 runtime.min_nodes=2")
     assert not lab.model_at("west").exists()
     lab.down.clear()
     downgrade_south(lab)
@@ -100,12 +100,12 @@ def test_an_objection_does_not_stop_the_delivery(lab):
 @pytest.mark.slow
 def test_a_site_that_greets_but_refuses_every_round_stops_the_run(lab):
     downgrade_south(lab, kinds=("train",))
-    with pytest.raises(NodesMissing, match="site south has failed in 3 consecutive rounds"):
+    with pytest.raises(NodesMissing, match="no usable answer from site south"):
         lab.run()
 
 
 @pytest.mark.extended
-def test_a_transient_error_of_a_restarted_site_is_lasting_in_the_third_round(lab, monkeypatch):
+def test_a_transient_error_of_a_restarted_site_stops_the_run_after_its_patience(lab, monkeypatch):
     lab.use_only("north", "south")
     build = node_build._build_cached_node
 
@@ -116,9 +116,9 @@ def test_a_transient_error_of_a_restarted_site_is_lasting_in_the_third_round(lab
 
     fail.cache_clear = build.cache_clear
     monkeypatch.setattr(node_build, "_build_cached_node", fail)
-    with pytest.raises(NodesMissing, match="site south has failed in 3 consecutive rounds"):
+    with pytest.raises(NodesMissing, match=r"from site south for 600 s.* with TimeoutError"):
         lab.run()
-    assert lab.answered() == [2, 1, 1]
+    assert lab.answered() == [2]
 
 
 @pytest.mark.parametrize(

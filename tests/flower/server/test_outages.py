@@ -11,6 +11,7 @@ from fedlocal.flower.client import handlers, slot_responder
 from fedlocal.flower.refusals import RUN_MISMATCH, add_site_name_and_version, encode_refusal
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
+from fedlocal.rounds.ledger import load_ledger
 from fedlocal.utils.version import __version__
 from tests.support.flower.lab import NAMES
 
@@ -30,7 +31,8 @@ def outage(lab, after_round, sites, looks):
 @pytest.mark.parametrize(
     ("overrides", "sites"),
     [
-        pytest.param("", NAMES, marks=pytest.mark.slow),
+        ("strategy=scaffold downlink=topk", ["south"]),
+        ("strategy=tests.support.flower.own_methods.Stateful", ["north", "west"]),
         ("runtime.min_nodes=2", ["north", "west"]),
         pytest.param("strategy=vrl_sgd", ["south"], marks=pytest.mark.slow),
         ("strategy=mime", NAMES),
@@ -43,6 +45,57 @@ def test_a_round_waits_for_the_sites_that_it_needs(lab, caplog, overrides, sites
     assert lab.answered() == [3] * 3 and lab.weights() == lab.undisturbed(overrides)
     (line,) = (text for text in caplog.messages if "waits for" in text)
     assert line.endswith(", ".join(sites))
+
+
+def test_by_default_no_round_begins_without_a_site(lab):
+    def count_requests():
+        sent = [one.metadata for one in lab.messages if not one.metadata.reply_to_message_id]
+        return sum(one.message_type == "train" for one in sent)
+
+    lab.events[2] = lambda: lab.down.add("west")
+    remedy = "from site west for 600 s .* add runtime.min_nodes=2"
+    for _ in ("in a round", "at a resume"):
+        with pytest.raises(NodesMissing, match=remedy):
+            lab.run("rounds=3")
+        assert count_requests() == 6 and not (lab.folder / "summary.json").exists()
+    lab.down.clear()
+    lab.run("rounds=3")
+    assert lab.weights() == lab.undisturbed("rounds=3")
+
+
+def test_a_round_needs_no_site_without_a_sampled_client(lab):
+    overrides = "rounds=4 participation=0.34"
+    expected = lab.undisturbed(overrides)
+    ledger = load_ledger(lab.home / "undisturbed/runs/first/ledger.npz")
+    cohorts = [{NAMES[k] for k in record.clients} for record in ledger.records]
+    for index in (1, 2, 3):
+        lab.events[index] = lambda index=index: setattr(lab, "down", {*NAMES} - cohorts[index])
+    lab.run(f"{overrides} evaluate.clients=false")
+    assert lab.down and lab.weights() == expected
+
+
+def test_a_reply_that_is_lost_changes_no_bit(lab):
+    overrides = "rounds=3 strategy=scaffold downlink=topk uplink=topk"
+    lost = []
+
+    def lose_one(message):
+        if message.metadata.reply_to_message_id and message.metadata.group_id == "1" and not lost:
+            lost.append(message)
+            return ()
+        return (message,)
+
+    lab.carry = lose_one
+    lab.run(overrides)
+    assert lost and lab.answered() == [3] * 3 and lab.weights() == lab.undisturbed(overrides)
+
+
+def test_only_min_nodes_resets_a_lost_residual(lab):
+    overrides = "rounds=3 strategy=ef_sign_sgd"
+    lab.events[1] = lambda: next((lab.home / "west/state").glob("*.sqlite")).unlink()
+    with pytest.raises(RuntimeError, match=r"site west.* lost the state.* With runtime\.min_nodes"):
+        lab.run(overrides)
+    lab.run(f"{overrides} runtime.min_nodes=3")
+    assert lab.answered() == [3] * 3
 
 
 def test_after_its_patience_a_run_fails_and_resumes_with_other_waiting_times(lab):
@@ -68,7 +121,7 @@ def test_a_run_that_began_without_runtime_flower_resumes_with_it(lab):
 
 def test_the_rounds_of_each_site_are_reported(lab, capsys):
     lab.events = {1: lambda: lab.down.add("south"), 3: lab.down.clear}
-    lab.run()
+    lab.run("runtime.min_nodes=1")
     sites = lab.summary()["sites"]
     assert [(site["name"], site["rounds"]) for site in sites] == [
         *zip(NAMES, [6, 4, 6], strict=True)

@@ -185,8 +185,11 @@ def test_sites_that_answer_only_handshakes_end_the_run(shared):
         shared.run(PLAIN, f"{REAL} runtime.timeout_seconds=10 runtime.patience_seconds=10")
 
 
-@pytest.mark.parametrize("runtime", [REAL, "runtime=flower strategy=fedavg"])
-def test_a_site_that_crashes_in_every_handshake_stops_the_run(shared, monkeypatch, runtime):
+@pytest.mark.parametrize(
+    ("runtime", "reason"),
+    [(REAL, "site south has failed in 3"), ("runtime=flower strategy=fedavg", "from site south")],
+)
+def test_a_site_that_crashes_in_every_handshake_stops_the_run(shared, monkeypatch, runtime, reason):
     overrides = PLAIN if runtime == REAL else ""
     shared.run(f"{overrides} rounds=1", runtime)
     node_of = handlers.get_or_build_node
@@ -198,7 +201,7 @@ def test_a_site_that_crashes_in_every_handshake_stops_the_run(shared, monkeypatc
 
     monkeypatch.setattr(handlers, "get_or_build_node", crash)
     delay_replies(shared, monkeypatch, north=50, west=50)
-    with pytest.raises(NodesMissing, match="site south has failed in 3"):
+    with pytest.raises(NodesMissing, match=reason):
         shared.run(overrides, runtime)
 
 

@@ -131,18 +131,18 @@ def test_a_table_that_is_damaged_at_a_restart_stops_the_run(lab):
     assert lab.answered() == [2, 2]
 
 
-def test_another_error_is_lasting_in_its_third_consecutive_round(lab, monkeypatch):
+def test_another_error_stops_the_run_after_its_patience(lab, monkeypatch):
     train = Node.train
 
     def fail(self, state, delivery, positions):
-        if self.clients[0] == 0 and delivery.plan.round_index != 2:
+        if self.clients[0] == 0 and delivery.plan.round_index >= 2:
             raise MemoryError
         return train(self, state, delivery, positions)
 
     monkeypatch.setattr(Node, "train", fail)
-    with pytest.raises(NodesMissing, match="site north has failed in 3 consecutive rounds"):
+    with pytest.raises(NodesMissing, match="no usable answer from site north for 600 s"):
         lab.run()
-    assert lab.answered() == [2, 2, 3, 2, 2]
+    assert lab.answered() == [3, 3]
     lab.run("rounds=8 runtime.min_nodes=2")
     assert lab.rounds_done() == 8
 
@@ -170,18 +170,18 @@ def test_a_test_image_of_another_size_stops_the_scoring_until_it_is_replaced(stu
 @pytest.mark.parametrize(
     ("method", "kind"), [("strategy=fedavg", TimeoutError), (METHOD, MemoryError)]
 )
-def test_a_transient_error_in_reading_costs_one_round(study, method, kind, monkeypatch):
+def test_a_transient_error_in_reading_costs_no_round(study, method, kind, monkeypatch):
     study.use_only("north", "west")
-    read = ImageFiles.__getitem__
+    read, errors = ImageFiles.__getitem__, [kind, kind]
 
     def fail(self, row):
-        if len(self) > 10 and study.messages[-1].metadata.group_id == "1":
-            raise kind
+        if len(self) > 10 and study.messages[-1].metadata.group_id == "1" and errors:
+            raise errors.pop()
         return read(self, row)
 
     monkeypatch.setattr(ImageFiles, "__getitem__", fail)
     study.run(f"{method} rounds=3")
-    assert study.answered() == [2, 1, 2]
+    assert study.answered() == [2, 2, 2] and not errors
 
 
 @pytest.mark.parametrize("stream", [True, False])

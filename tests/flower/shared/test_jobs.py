@@ -165,8 +165,11 @@ def test_an_engine_that_has_died_between_jobs_is_replaced(sweep, engines, monkey
     [
         (("seed=0,1", "hydra/launcher=stacked"), "start job job end"),
         (("seed=0,1", "runtime=flower,vmapped"), "start job end start job end"),
-        (("seed=0", "runtime.reuse=true,false"), "start job end start end"),
-        (("seed=0,1", "runtime._target_=own.Engine", "runtime.reuse=false"), "start end start end"),
+        (("seed=0", "runtime.reuse=true,false"), "start job end start job end"),
+        (
+            ("seed=0,1", "runtime._target_=own.Engine", "runtime.reuse=false"),
+            "start job end start job end",
+        ),
         (
             ("dataset=synthetic,digits", "strategy=fedavg,fedlocal.Method"),
             "start job job job job end",
@@ -184,6 +187,7 @@ def test_an_engine_runs_only_while_jobs_need_it(cli, here, monkeypatch, override
                 events.append("job")
                 folder.set_obstacle("")
                 folder.complete_job()
+                yield
                 yield
         finally:
             events.append("end")

@@ -86,17 +86,18 @@ def test_a_file_that_an_actor_cannot_import_again_gets_a_new_engine(start, here)
 
 
 @pytest.mark.slow
-def test_the_jobs_after_a_timeout_and_a_dead_actor_get_a_new_engine(start, here):
+def test_a_hang_and_a_dead_actor_fail_only_if_they_recur(start, here):
     write_stateful_code(here)
-    acts = "+strategy.act=first,hang,second,die,third"
-    waits = "runtime.timeout_seconds=40", "runtime.patience_seconds=60"
-    process = start(*QUICK, "runtime=flower", "strategy=mine.Mine", "rounds=1", acts, *waits)
+    acts = "+strategy.act=first,hang,die_once,die,last"
+    jobs = *QUICK, "runtime=flower", "strategy=mine.Mine", "rounds=2", acts
+    process = start(*jobs, "runtime.timeout_seconds=40")
     out, err = process.communicate(timeout=900)
     finished = sorted(path.parent.name for path in here.glob("there/*/summary.json"))
-    assert finished == ["0", "1", "2", "4"], out + err
-    first, without_node, *later = read_hashes(here / "there")
-    assert later == [first] * 2 and without_node != first and "has not answered" in out
-    assert out.count(START) == 3
+    assert finished == ["0", "2", "4"] and process.returncode == 1, out + err
+    assert len({*read_hashes(here / "there")}) == 1 and out.count(START) == 6
+    assert "still waiting for site 0 after 30 s" in out
+    assert "site 0 sent no reply within 40 s" in (here / "there/1/error.txt").read_text()
+    assert "worker process has died" in (here / "there/3/error.txt").read_text()
 
 
 @pytest.mark.slow

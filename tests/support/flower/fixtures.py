@@ -5,7 +5,13 @@ import time
 import pytest
 
 from fedlocal.flower import pending_reply, transport
-from fedlocal.flower.server import open_handshakes, quorum, site_activity, site_registry
+from fedlocal.flower.server import (
+    open_handshakes,
+    quorum,
+    site_activity,
+    site_registry,
+    strict_grid,
+)
 from fedlocal.flower.server.asynchrony import dispatcher, readiness
 from tests.support.flower.lab import Lab
 
@@ -25,7 +31,7 @@ def pauses_cost_nothing(monkeypatch):
     for module in (transport, site_registry, dispatcher):
         monkeypatch.setattr(module, "sleep", sleep)
     asynchronous = dispatcher, readiness, pending_reply, open_handshakes
-    for module in (transport, site_registry, quorum, site_activity, *asynchronous):
+    for module in (transport, site_registry, quorum, site_activity, strict_grid, *asynchronous):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + slept[0])
 
 

@@ -18,7 +18,7 @@ import fedlocal.flower.server_app  # noqa: F401
 from fedlocal.config import data
 from fedlocal.flower import engine as engine_module
 from fedlocal.flower import runtime
-from fedlocal.flower.app_bundle import CLIENT_APP, END_MARKER_VARIABLE, SERVER_APP, announce_end
+from fedlocal.flower.app_bundle import END_MARKER_VARIABLE, announce_end
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.shared import client_app as shared_client
 from fedlocal.flower.shared import engine as shared
@@ -77,11 +77,8 @@ def _forget_command(here: Path) -> None:
 def _serve(app: Path, engine) -> None:
     os.environ.update(engine.environment | {END_MARKER_VARIABLE: MARKER})
     config = tomllib.loads((app / "pyproject.toml").read_text())["tool"]["flwr"]["app"]["config"]
-    is_shared = JOB_FOLDER_KEY in config
-    server = resolve_name(shared.SHARED_SERVER_APP if is_shared else SERVER_APP)
-    client = resolve_name(shared.SHARED_CLIENT_APP if is_shared else CLIENT_APP)
-    if is_shared:
-        # A real actor takes its snapshot in a process in which the server has imported nothing.
-        shared_client._get_process(JobFolder(Path(config[JOB_FOLDER_KEY])))
+    server, client = map(resolve_name, (shared.SHARED_SERVER_APP, shared.SHARED_CLIENT_APP))
+    # A real actor takes its snapshot in a process in which the server has imported nothing.
+    shared_client._get_process(JobFolder(Path(config[JOB_FOLDER_KEY])))
     with announce_end():
         run_in_process(server, client, engine.supernodes, config)

@@ -12,6 +12,7 @@ from fedlocal.flower.inprocess import InProcessGrid, faultless
 from fedlocal.flower.node import Node, list_partition_clients
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.server.remote_population import FlowerNodes
+from fedlocal.flower.server.run_start import choose_quorum
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.payload import check_flower_supports_strategy
@@ -37,6 +38,7 @@ class Rig:
     timeout_seconds: float = 60.0
     patience_seconds: float = 5.0
     state_folder: str = ""
+    min_nodes: int = 1
     messages: list[Message] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -74,7 +76,9 @@ class Rig:
             self.grid, run_spec, self.timeout_seconds, self.patience_seconds, "run"
         )
         registry.wait_for_quorum(lambda count: count)
-        return replace(self.sim, population=FlowerNodes(registry))
+        return replace(
+            self.sim, population=FlowerNodes(registry, choose_quorum(self.sim, self.min_nodes))
+        )
 
     def run(self) -> tuple[Simulation, RunState, Ledger]:
         with self.grid.use_run_identity():

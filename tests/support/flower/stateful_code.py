@@ -40,6 +40,13 @@ class Mine(fedlocal.Method):
         self.act = act
 
     def train(self, client, message):
+        if self.act.endswith("_once") and client.round == 2 and not os.path.exists(self.act):
+            open(self.act, "w").close()
+            if self.act == "die_once":
+                os._exit(1)
+            raise MemoryError("no room")
+        if self.act == "fill" and client.round == 2 and not os.path.exists("freed"):
+            raise OSError(28, "No space left on device")
         if self.act == "die":
             sys.exit(1) if "ray" not in sys.modules else os._exit(1)
         if self.act == "hang" and client.id == 0:

@@ -9,7 +9,7 @@ from flwr.app import Message, RecordDict
 
 from fedlocal.flower.eager_steps import adopt_node_eager_fallback
 from fedlocal.flower.inline_payloads import restore_inlined_payloads
-from fedlocal.flower.node import NO_ROUND
+from fedlocal.flower.node_store import NO_ROUND
 from fedlocal.flower.pending_reply import PendingReply
 from fedlocal.flower.refusals import SITE_CHANGE_CAUSES, read_refusal_cause
 from fedlocal.flower.server.asynchrony.event_file import EventFile
@@ -136,7 +136,7 @@ class Dispatcher:
         self._registry.check_stop()
         self._poll_sites()
         if self._answered:
-            self._registry.faults.count_round(self._answered, self._refusals, gradients_only=False)
+            self._registry.faults.count_round(self._answered, self._refusals)
         self._answered.clear()
         self._refusals.clear()
 
