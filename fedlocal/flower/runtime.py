@@ -53,6 +53,7 @@ log = get_logger(__name__)
 _EXPLAINED_FAILURE = re.compile(r"the Flower run has failed: (ConfigError|NodesMissing): (.*)")
 # A line of `report_site_participation`.
 _ATTENDANCE_LINE = re.compile(r"site \S+ sent \d+ of \d+ updates")
+_PROBLEM_LINE = re.compile(r"\b(WARNING|ERROR)\b")
 # Flower prints this warning even if the number of nodes is given, as it always is here.
 _DEFAULT_NODES_WARNING = "default simulated SuperNodes changed"
 
@@ -271,8 +272,7 @@ def _print_log_line_if_relevant(shown_devices: str, line: str) -> None:
     if (
         line.startswith((ROUND, DRIFT_RATE_PREFIX, WAITING_NOTICE))
         or _ATTENDANCE_LINE.match(line)
-        or "WARNING" in line
-        or "ERROR" in line
+        or _PROBLEM_LINE.search(line)
     ):
         print(line, flush=True)
         return
