@@ -270,7 +270,7 @@ def _print_log_line_if_relevant(shown_devices: str, line: str) -> None:
     if _DEFAULT_NODES_WARNING in line:
         return
     if (
-        line.startswith((ROUND, DRIFT_RATE_PREFIX, WAITING_NOTICE))
+        line.startswith((ROUND, DRIFT_RATE_PREFIX, WAITING_NOTICE, "resuming after round"))
         or _ATTENDANCE_LINE.match(line)
         or _PROBLEM_LINE.search(line)
     ):

@@ -10,6 +10,7 @@ from traceback import print_exception
 from flwr.app import RecordDict
 from torch import OutOfMemoryError
 
+from fedlocal.config.errors import describe_user_code_error
 from fedlocal.data.lazy.examples import is_data_loading_error
 from fedlocal.flower.client.masked_replies import (
     load_secure_aggregation_masker,
@@ -213,7 +214,7 @@ def _describe_error_for_server(node: Node | MethodNode, site: OwnSite, error: Ex
         # All machines have these data, so the error text reveals nothing.
         print_exception(error)
         return f"{type(error).__name__}: {error}"
-    if not isinstance(error, KeyError | ValueError):
+    if not isinstance(error, KeyError | ValueError) or describe_user_code_error(error):
         raise error
     return f"the message cannot be read: {error}"
 

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from fedlocal.flower.refusals import HOOK_FAILED, REQUEST_FAILED, decode_refusal
-from fedlocal.flower.transport import NodesMissing, describe_reply_error
+from fedlocal.flower.refusals import HOOK_FAILED, REQUEST_FAILED, RUN_MISMATCH, decode_refusal
+from fedlocal.flower.transport import NodesMissing, read_last_error_line
 
 
 class _OpenRequest(NamedTuple):
@@ -74,6 +74,6 @@ class StrictGrid:
 def _explain_failure(reply: Message) -> str:
     """Return why a node could not compute its reply; "" if it could."""
     if reply.has_error():
-        return describe_reply_error(reply)
+        return read_last_error_line(reply) or "no reason given"
     cause, text = decode_refusal(reply.content) or ("", "")
-    return text if cause in (REQUEST_FAILED, HOOK_FAILED) else ""
+    return text if cause in (REQUEST_FAILED, HOOK_FAILED, RUN_MISMATCH) else ""

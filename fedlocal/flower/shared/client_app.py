@@ -3,15 +3,17 @@
 from functools import cache
 from time import sleep
 
-from flwr.app import Context, Message, RecordDict
+from flwr.app import Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 # Before `ProcessState` takes the snapshot that tells the libraries from the user's modules.
 import fedlocal.flower.client.handlers  # noqa: F401
+from fedlocal.config.errors import describe_user_code_error
 from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as job_app
 from fedlocal.flower.shared.job_folder import RELEASE_ACTION, JobFolder
 from fedlocal.flower.shared.process_state import ProcessState
+from fedlocal.flower.wire_numbers import ErrorCode
 
 # Seconds between two checks for the other actors.
 _POLL_SECONDS = 0.01
@@ -32,7 +34,13 @@ def answer(message: Message, context: Context) -> Message:
         job = process.enter_job()
         folder.add_actor()
     job_context = job.create_context(context, context.state)
-    reply = job_app(message, job_context)
+    try:
+        reply = job_app(message, job_context)
+    except Exception as error:
+        # Flower's own report has neither the error's type nor the user's line at its end.
+        reason = describe_user_code_error(error) or f"{type(error).__name__}: {error}"
+        failure = Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, " ".join(reason.split()))
+        return Message(failure, reply_to=message)
     context.state = job_context.state
     return reply
 

@@ -7,6 +7,7 @@ from typing import Any, cast
 from flwr.app import Context, Message, RecordDict
 from flwr.serverapp import Grid, ServerApp
 
+from fedlocal.config.errors import ConfigError
 from fedlocal.flower.app_bundle import announce_pause, print_to_launcher
 from fedlocal.flower.polling import choose_poll_interval
 from fedlocal.flower.server_app import app as job_app
@@ -71,7 +72,11 @@ def main(grid: Grid, context: Context) -> None:
         folder.set_obstacle("")
         job = process.enter_job()
         job_grid = _RecordingGrid(grid)
-        job_app(cast("Grid", job_grid), job.create_context(context, RecordDict()))
+        try:
+            job_app(cast("Grid", job_grid), job.create_context(context, RecordDict()))
+        except ConfigError as error:
+            # The command sees only the name of the class.
+            raise ConfigError(str(error)) from error
         # An asynchronous run ends while nodes still train.
         is_idle = job_grid.await_replies()
         folder.complete_job()

@@ -1,9 +1,13 @@
 """Runs that were interrupted or stopped, or are still running, with their rounds so far."""
 
+import shlex
+from contextlib import suppress
 from math import isfinite
 from pathlib import Path
 from typing import Any
 
+from fedlocal.config.compose import compose
+from fedlocal.config.errors import ConfigError
 from fedlocal.migrations import read_stored
 from fedlocal.migrations.results import list_unfinished_rules
 from fedlocal.report.overrides import UNFINISHED, add_setting, is_unfinished
@@ -21,7 +25,8 @@ from fedlocal.report.selection.hydra_records import read_hydra_yaml
 from fedlocal.runs.record.record import load_record
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_text, wrap_parse_errors
-from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SUMMARY
+from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SITES, SUMMARY
+from fedlocal.utils.run_warnings import suppress_warnings
 
 
 def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
@@ -56,9 +61,11 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
     ]
     first = next(filter(is_unfinished, runs))
     more = f" and {len(unfinished) - 1} more" * (len(unfinished) > 1)
+    is_deployed = any((folder / SITES).exists() for folder in unfinished)
+    remedy = "repeating their commands" if is_deployed else "fedlocal resume=DIR"
     note = (
         f"unfinished, and shown up to the last round so far: run {first.label}{more}; such runs are"
-        " neither averaged nor compared with finished ones, and fedlocal resume=DIR continues them"
+        f" neither averaged nor compared with finished ones, and {remedy} continues them"
     )
     return runs, [note, *notes]
 
@@ -115,5 +122,9 @@ def _read_hydra_group_choices(
         for key, value in flatten(read_hydra_yaml(folder, "hydra") or {}).items()
         if key.startswith(prefix) and value
     }
+    if not recorded and (folder / SITES).exists():
+        # A deployment has no such file. Its app's own options may not be here.
+        with suppress(ConfigError), suppress_warnings():
+            recorded = compose(shlex.join(overrides)).choices
     pairs = (one.lstrip("+").partition("=")[::2] for one in overrides)
     return recorded | {key: value for key, value in pairs if isinstance(config.get(key), dict)}

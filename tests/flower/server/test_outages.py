@@ -11,6 +11,7 @@ from fedlocal.flower.client import handlers, slot_responder
 from fedlocal.flower.refusals import RUN_MISMATCH, add_site_name_and_version, encode_refusal
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
+from fedlocal.report.selection.unfinished import read_all_runs
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.utils.version import __version__
 from tests.support.flower.lab import NAMES
@@ -61,6 +62,17 @@ def test_by_default_no_round_begins_without_a_site(lab):
     lab.down.clear()
     lab.run("rounds=3")
     assert lab.weights() == lab.undisturbed("rounds=3")
+
+
+def test_a_report_knows_the_options_of_a_deployment_that_waits(lab):
+    lab.simulate_clients()
+    lab.run("rounds=2", runtime="runtime=flower")
+    lab.folder, lab.events[1] = lab.folder.with_name("second"), lambda: lab.down.add("west")
+    with pytest.raises(NodesMissing):
+        lab.run("rounds=2")
+    (whole, waiting), (note,) = read_all_runs([lab.folder.parent])
+    assert waiting.summary["choices"]["faults"] == whole.summary["choices"]["faults"] == "none"
+    assert note.endswith("repeating their commands continues them")
 
 
 def test_a_round_needs_no_site_without_a_sampled_client(lab):

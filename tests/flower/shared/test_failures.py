@@ -1,5 +1,6 @@
 """On the engine, a round counts only with all its replies; a failed one is repeated once."""
 
+import errno
 import json
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import InProcessGrid, run_in_process
 from fedlocal.flower.node import Node
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.transport import NodesMissing, describe_reply_error
+from fedlocal.flower.transport import NodesMissing, read_last_error_line
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_rows, read_runs
 from fedlocal.runs.warnings_file import read_warnings
@@ -21,6 +22,20 @@ from tests.support.flower.stateful_code import read_hashes, write_stateful_code
 pytestmark = pytest.mark.extended
 
 QUICK = "runtime=flower dataset=synthetic model=logistic K=4 H=2 rounds=3"
+FAILING_MODEL = """
+import traceback, torch
+
+
+class Net(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(64, 10)
+
+    def forward(self, x):
+        # Only in a node's round, and not in the checks of a build.
+        if any(frame.name == "respond" for frame in traceback.extract_stack()):
+            raise KeyError("hiden")
+        return super().forward(x.flatten(1))
+"""
 MINE = *QUICK.split(), "strategy=mine.Mine"
 
 
@@ -44,6 +59,22 @@ def test_a_round_that_fails_twice_fails_the_job_until_a_resume(cli, here, forked
     Path("freed").touch()
     assert cli("resume=run").code == 0
     assert [row["answered"] for row in read_rows(Path("run"))] == [4] * 3
+
+
+def test_an_error_of_the_users_model_has_its_line(cli, here, forked_engines):  # noqa: F811
+    (here / "net.py").write_text(FAILING_MODEL)
+    model = "model=own", "model._target_=net.Net", "runtime.inner.program=direct"
+    outcome = cli("runtime=flower", "K=2", "H=1", "rounds=2", *model, "hydra.run.dir=run")
+    assert outcome.code == 1, outcome.err
+    assert "net.py, line 12: KeyError: 'hiden'" in outcome.err.splitlines()[-1]
+
+
+def test_a_full_disk_of_the_server_is_one_line(cli, here, forked_engines, monkeypatch):  # noqa: F811
+    def fail(*arguments):
+        raise OSError(errno.ENOSPC, "full")
+
+    monkeypatch.setattr("fedlocal.runs.callbacks.checkpoints.save_checkpoint", fail)
+    assert "No space left on device. Fix this" in cli(*QUICK.split()).err.splitlines()[0]
 
 
 def test_a_private_run_pays_for_the_repeated_round(cli, here, forked_engines, monkeypatch):  # noqa: F811
@@ -106,4 +137,4 @@ def test_an_error_is_told_by_the_last_line_of_its_traceback():
     grid = InProcessGrid(app, 1)
     with grid.use_run_identity():
         (reply,) = grid.send_and_receive([Message(RecordDict(), grid.get_node_ids()[0], "train")])
-    assert describe_reply_error(reply) == "OSError: the disk is full (code 2)"
+    assert read_last_error_line(reply) == "OSError: the disk is full"
