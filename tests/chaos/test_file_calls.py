@@ -30,7 +30,8 @@ def test_a_checkpoint_is_the_old_one_or_the_new_one(tmp_path, tmp_path_factory):
         found = load_checkpoint(tmp_path, torch.device("cpu")).identity.run
         # All before the one at which the process ended.
         done = log.read_text().split()[:change]
-        assert found == ("another" if "replace" in done else old.identity.run), change
+        # The journal is replaced first, and then the state.
+        assert found == ("another" if done.count("replace") == 2 else old.identity.run), change
         if ended.code != ENDED:
             break
     assert ended.code == 0 and {"write_record", "fsync", "replace"} < {*done} and change > 15

@@ -74,8 +74,9 @@ def test_a_link_that_is_cut_for_a_minute_costs_nothing_but_time(tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.slow
-def test_a_node_that_never_comes_back_is_left_out(tmp_path):
+def test_with_min_nodes_a_node_that_never_comes_back_is_left_out(tmp_path):
     overrides = OVERRIDES.replace("vrl_sgd", "local_sgd").replace("rounds=7", "rounds=4")
+    overrides += " runtime=flower runtime.min_nodes=1"
     config = {"overrides": overrides, "folder": str(tmp_path / "run"), "sweep": ""}
     app = write_app(tmp_path / "app", "faults", SERVER_APP, CLIENT_APP, config)
     seen = []

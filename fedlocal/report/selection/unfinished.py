@@ -6,7 +6,6 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
-from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.migrations import read_stored
 from fedlocal.migrations.results import list_unfinished_rules
@@ -123,6 +122,9 @@ def _read_hydra_group_choices(
         if key.startswith(prefix) and value
     }
     if not recorded and (folder / SITES).exists():
+        # It imports torch, which other reports do not need.
+        from fedlocal.config.compose import compose
+
         # A deployment has no such file. Its app's own options may not be here.
         with suppress(ConfigError), suppress_warnings():
             recorded = compose(shlex.join(overrides)).choices

@@ -162,7 +162,7 @@ def test_the_engine_reports_an_error_of_a_hook_in_one_line(app):
     overrides = f"{RUN} evaluate.clients=false strategy=mine.Failing runtime=flower runtime.cpus=2"
     code, output = run_command(app, FEDLOCAL, *overrides.split())
     assert code != 0 and "Traceback" not in output
-    assert "at site 0, in Failing.train, client 1, round 2: mine.py, line" in output
+    assert "site 0 failed: in Failing.train, client 1, round 2: mine.py, line" in output
 
 
 @pytest.mark.slow
