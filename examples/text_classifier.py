@@ -8,7 +8,7 @@
 #       +dataset.path=data/toy/reviews/reviews.csv +dataset.name=data/toy/reviews/model \
 #       model=own model._target_=examples.text_classifier.build +model.name=data/toy/reviews/model \
 #       model.forward=examples.text_classifier.classify \
-#       strategy=fedavg K=4 partition.alpha=1 batch_size=16 lr=0.1 rounds=6
+#       strategy=fedavg K=4 partition.alpha=1 batch_size=16 lr=0.1 rounds=12
 
 import pandas as pd
 from datasets import Dataset

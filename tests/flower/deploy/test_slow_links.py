@@ -44,7 +44,7 @@ def test_a_stalled_upload_holds_up_neither_other_replies_nor_the_timeout(place):
         hosts.limit("north", up_kbit=50)
         # Its reply is complete only after north has announced its own.
         hosts.limit("south", up_kbit=5000)
-        submit(hosts, "rounds=2 strategy=fedavg runtime.timeout_seconds=100")
+        submit(hosts, "rounds=2 strategy=fedavg runtime.timeout_seconds=100 runtime.min_nodes=2")
         hosts.until(lambda: hosts.log("south").count("Sent successfully") == 2)
         hosts.until(lambda: read_status(hosts, "updates") == [0, 1, 1], 60)
         assert [*map(bool, read_status(hosts, "request_open_since"))] == [True, False, False]

@@ -85,7 +85,7 @@ def test_masked_jobs_have_their_own_keys(sweep, engines, monkeypatch):
         write(folder, count)
 
     monkeypatch.setattr(runtime, "write_throwaway_keys", record)
-    common = "model=logistic", "strategy=fedavg", "runtime.supernodes=3", "K=3"
+    common = "model=logistic", "strategy=fedavg", "runtime.supernodes=3", "K=3", "batch_order=round"
     sweep(*common, "runtime.secure_aggregation=true,false", "seed=0,1")
     losses = [summary["train_loss"] for summary in read_summaries(Path("sweep"))]
     assert losses[:2] == pytest.approx(losses[2:], rel=1e-4) and losses[0] != losses[1]
