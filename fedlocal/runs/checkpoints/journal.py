@@ -83,10 +83,10 @@ def read_entries(folder: Path, end: JournalEnd) -> list[Entry]:
     """Read a checkpoint's part of its journal; raise ValueError if that is missing or damaged."""
     path = _locate(folder, end.number)
     if not path.is_file():
-        raise ValueError(f"{path.name}, which belongs beside it, is missing")
+        raise ValueError(f"its journal {path} is missing")
     text = path.read_bytes()[: end.length]
     if zlib.crc32(text) != end.checksum:
-        raise ValueError(f"the checksum of {path.name} is wrong")
+        raise ValueError(f"the checksum of its journal {path} is wrong")
     return [*map(json.loads, text.splitlines())]
 
 

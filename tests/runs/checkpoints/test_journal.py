@@ -100,5 +100,5 @@ def test_a_damaged_journal_is_named(tmp_path, progress, damage):
     path.write_bytes(path.read_bytes().replace(b"0.1", b"0.2"))
     if damage == "is missing":
         path.unlink()
-    with pytest.raises(FileRefused, match=f"journal-1.jsonl.* {damage}"):
+    with pytest.raises(FileRefused, match=f"journal-1.jsonl {damage}"):
         load(tmp_path)
