@@ -95,7 +95,7 @@ def test_sites_that_require_masks_refuse_a_plain_run_and_train_in_a_secure_run(p
     twin.run(secure)
     assert summary(place / "masked")["params_sha256"] == twin.summary()["params_sha256"]
     twin.folder = twin.home / "plain"
-    twin.run(plain)
+    twin.run(f"{plain} batch_order=round")
     expected = load_file(twin.folder / "model.safetensors")
     for site in sites:
         assert json.loads((site / "audit.jsonl").read_text().splitlines()[0])["refusal"] is None

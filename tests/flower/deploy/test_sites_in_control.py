@@ -91,7 +91,7 @@ def test_a_secure_run_survives_kills_and_a_site_is_revoked(place):
     lab.run(f"{RUN} {SECURE} device=cpu")
     assert summary(place / LINK / "1")["params_sha256"] == lab.summary()["params_sha256"]
     lab.folder = place / "plain"
-    lab.run(f"{RUN} device=cpu")
+    lab.run(f"{RUN} device=cpu batch_order=round")
     models = (
         load_file(one / "model.safetensors") for one in (lab.folder, place / "west/west/models/1")
     )

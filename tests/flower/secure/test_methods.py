@@ -99,7 +99,7 @@ def test_gradients_are_weighted_by_their_numbers_of_targets(lab):
 @pytest.mark.slow
 @pytest.mark.integration
 def test_flowers_engine_masks_with_throwaway_keys(cli, here):
-    words = "strategy=vrl_sgd K=4 rounds=2 device=cpu".split()
+    words = "strategy=vrl_sgd K=4 rounds=2 device=cpu batch_order=round".split()
     engine = "runtime=flower", SECURE, "runtime.cpus=2"
     assert "runtime.supernodes=3" in cli(*words, *engine).err
     assert cli(*words, *engine, "runtime.supernodes=3", "hydra.run.dir=masked").code == 0
