@@ -1,4 +1,4 @@
-"""What a further job and an idle client cost on Flower's engine, and what a checkpoint writes.
+"""Measure the costs of a further job and of idle clients on the engine, and of checkpoints.
 
     uv run python -m benchmarks.engine_costs [jobs] [cohort] [checkpoints]
 

@@ -21,7 +21,7 @@ _METHOD_KEYS = (
 
 
 class _Scores(NamedTuple):
-    """What a job would score on its own.
+    """The scores that a job would have outside its sweep.
 
     Attributes:
         holds_out: Whether it scores its clients; None if it does not, and no setting says so.
@@ -64,7 +64,8 @@ def _find_scores(cfg: DictConfig) -> _Scores:
     has_companion = companion is not None and not companion.endswith(".nothing")
     has_companion |= any(getattr(part, "companion", None) is not None for part in parts)
     suits_clients = has_companion or any(getattr(part, "suits_clients", False) for part in parts)
-    stated, metric = select_value(cfg, _CLIENTS), select_value(cfg, _METRIC)
+    stated = select_value(cfg, _CLIENTS)
+    metric = select_value(cfg, _METRIC)
     aims = metric == _CLIENT_ACCURACY if metric else has_companion and not cfg.get("privacy")
     has_goal = any(select_value(cfg, f"goal.{key}") is not None for key in ("target", "patience"))
     return _Scores(

@@ -107,7 +107,8 @@ class SharedEngine:
 
     def _await_release(self) -> _RunningEngine | None:
         """Return the last job's engine once it has discarded that job; None if it cannot."""
-        running, self._releasing = self._releasing, None
+        running = self._releasing
+        self._releasing = None
         try:
             if running is not None:
                 next(running.stages)

@@ -74,7 +74,7 @@ class Journal:
 
 
 def delete_other_journals(folder: Path, end: JournalEnd) -> None:
-    """Delete the journals that the folder's checkpoint no longer needs."""
+    """Delete all journals but the one that `end` names."""
     for number in {*_list_numbers(folder)} - {end.number}:
         delete_file(_locate(folder, number))
 

@@ -120,7 +120,7 @@ def test_reports_keep_a_run_apart_that_lost_clients_without_a_setting(tmp_path):
     run_on_engine(tmp_path / "whole", "seed=0 runtime.timeout_seconds=9")
     run_on_engine(tmp_path / "faults", "seed=0 faults=dead faults.outages=[[0,1]]")
     run_on_engine(tmp_path / "stated", f"seed=1 {tolerant}", lost_round="1")
-    # As an earlier release left it: the lost round has counted, and no setting says so.
+    # Resume without min_nodes, so that no setting explains the round that lacks a node.
     run_on_engine(tmp_path / "lost", f"seed=1 rounds=2 {tolerant}", lost_round="1")
     run_on_engine(tmp_path / "lost", "seed=1 runtime.timeout_seconds=9")
     report = build_report(read_runs([tmp_path]), ReportOptions())
