@@ -1,11 +1,13 @@
 """Nodes continue their clients' batches from the server's positions, or refuse the order."""
 
+import pickle
 from dataclasses import replace
 
 import pytest
 from flwr.app import ConfigRecord, RecordDict
 
 import strategies
+from fedlocal.config.compose import KNOWN_COMPOSITIONS, compose
 from fedlocal.flower.records import POSITIONS, read_batch_positions
 from fedlocal.flower.transport import NodesMissing
 from tests.support.flower.node_runs import assert_same
@@ -40,3 +42,12 @@ def test_a_node_with_masks_does_not_rely_on_the_servers_check(lab, monkeypatch):
     with pytest.raises(NodesMissing, match="batch_order=replacement, two masked sums"):
         run(lab, "batch_order=replacement runtime.patience_seconds=0")
     assert not masked_payloads(lab)
+
+
+def test_a_handed_over_composition_takes_the_order_that_the_server_appends(monkeypatch):
+    line = "strategy=vrl_sgd K=4"
+    expected = compose(f"{line} batch_order=round")
+    monkeypatch.setitem(KNOWN_COMPOSITIONS, line, pickle.dumps(compose(line)))
+    monkeypatch.delattr("fedlocal.config.compose.hydra_compose")
+    assert compose(f"{line} batch_order=round") == expected
+    assert compose(line).cfg.batch_order == "auto"
