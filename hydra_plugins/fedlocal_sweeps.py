@@ -194,15 +194,16 @@ class GridSweeper(BasicSweeper):
         )
         jobs, skipped = router.route(jobs)
         notes = list[str]()
-        if self.config.get("baselines") is True:
+        has_baselines = self.config.get("baselines") is True
+        if has_baselines:
             # It imports torch.
             from fedlocal.cli.baseline_jobs import add_baselines
 
             jobs = [[x for x in job if x.lower() != BASELINES_OVERRIDE] for job in jobs]
             jobs, notes = add_baselines(jobs, self.config, self._try_compose_job)
-        elif shares_hold_out(Path(self.config.hydra.sweep.dir, STORED_CONF)):
-            jobs = share_hold_out(jobs, self._try_compose_job)
         jobs, unused = drop_other_strategies_overrides(jobs)
+        if not has_baselines and shares_hold_out(Path(self.config.hydra.sweep.dir, STORED_CONF)):
+            jobs = share_hold_out(jobs, self._try_compose_job)
         COMMAND_WARNINGS.extend(dict.fromkeys(unused, LOG_CATEGORY))
         lines = list[str]()
         sweep: Any = OmegaConf.to_container(self.config.hydra.sweep, resolve=False)

@@ -135,6 +135,14 @@ def test_a_setting_of_a_method_that_does_not_run_is_named(cli):
     assert "+per_strategy.slowmo.lr=0.25 has no effect" in single.out + single.err
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("no_sweep_report")
+def test_a_setting_of_one_method_of_a_sweep_is_not_called_unused(cli, caplog):
+    outcome = cli("-m", *SMALL, "strategy=fedavg,fedprox", "+per_strategy.fedprox.lr=0.125")
+    assert outcome.code == 0
+    assert "has no effect" not in outcome.out + outcome.err + caplog.text
+
+
 def test_the_name_is_no_variable():
     with pytest.raises(ConfigError, match="per_strategy needs a strategy and a key"):
         compose("+per_strategy=0.05 lr=${per_strategy}")
