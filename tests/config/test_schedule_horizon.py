@@ -51,6 +51,8 @@ def list_rates(line, rounds):
 def test_the_core_methods_get_the_same_steps_and_rates(schedule, cli, here):
     # AdaComm's lengths are known only while it keeps its first period.
     line = f"-m strategy={CORE} {SMALL} rate={schedule} +per_strategy.adacomm.strategy.block=99"
+    if schedule == "step":
+        line += " +per_strategy.adacomm.rate.at=[4,6]"
     outcome = cli(*line.split(), "checkpoint.every=0", "hydra.sweep.dir=s")
     assert outcome.code == 0, outcome.err
     right = count_rates(schedule, 32)

@@ -32,7 +32,8 @@ ROUNDS = 3
 
 def serve_run(folder: Path, width: int) -> None:
     """Send a run's handshake, rounds and closing message to the worker of this folder."""
-    overrides = f"strategy=fedavg K=3 rounds={ROUNDS} H=2 model.hidden=[{width},{width}] device=cpu"
+    overrides = f"strategy=fedavg K=3 rounds={ROUNDS} H=2 model.hidden=[{width},{width}]"
+    overrides += " device=cpu batch_order=round"
     sim = build(compose(overrides).cfg).simulation
     spec, ids = RunSpec(overrides, digest_run_setup(sim)), np.array([0])
 
