@@ -1,12 +1,14 @@
-"""Measure the costs of a further job and of idle clients on the engine, and of checkpoints.
+"""Measure the costs of a further job and of idle clients on Flower, and of checkpoints.
 
-    uv run python -m benchmarks.engine_costs [jobs] [cohort] [checkpoints]
+    uv run python -m benchmarks.engine_costs [jobs] [cohort] [sites] [checkpoints]
 
 Counting written bytes needs Linux.
 """
 
 import subprocess
 import sys
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -18,12 +20,19 @@ import torch
 
 import fedlocal
 from benchmarks.timing import about, heading, line
+from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
+from fedlocal.flower.deploy.processes import find_processes_by_env_tag
+from fedlocal.tracking.stdout import ROUND
+from tests.support.deploy.loopback import LocalDeployment
 
 PROGRAM = str(Path(sys.executable).parent / "fedlocal")
 MODULE = "benchmarks.engine_costs"
 COHORT = 10
 # The first rounds create the clients' states, and trace their steps.
 WARM_ROUNDS, ROUNDS = 100, 200
+# A round of a deployment takes seconds.
+WARM_SITE_ROUNDS, SITE_ROUNDS = 10, 25
+METHODS = ["scaffold", f"{MODULE}.Stateful"]
 
 
 @dataclass
@@ -48,11 +57,17 @@ class Meter(fedlocal.Callback):
         if run.round in self.rounds:
             family = [psutil.Process(), *psutil.Process().parents()]
             command = next(one for one in reversed(family) if PROGRAM in one.cmdline()[:2])
-            processes = [command, *command.children(recursive=True)]
-            written = sum(one.io_counters().write_chars for one in processes)
-            seconds = sum(sum(one.cpu_times()[:2]) for one in processes)
             with open(self.file, "a") as file:
-                print(written, seconds, file=file)
+                print(*count_costs([command, *command.children(recursive=True)]), file=file)
+
+
+def count_costs(processes: Iterable[psutil.Process]) -> np.ndarray:
+    """Return the (bytes written, CPU seconds) so far, with those of children that have ended."""
+    totals = np.zeros(2)
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            totals += process.io_counters().write_chars, sum(process.cpu_times()[:4])
+    return totals
 
 
 def time_jobs(*overrides: str) -> np.ndarray:
@@ -95,14 +110,46 @@ def measure_rounds(rounds: list[int], *overrides: str) -> np.ndarray:
 
 def show_cohort() -> None:
     """Print the costs of a round of ten sampled clients, among 100 and among 1,000."""
-    print(heading(["method", "K = 100: MB, CPU ms", "K = 1,000: MB, CPU ms", "ratios"]))
-    methods = ["scaffold", f"{MODULE}.Stateful"]
     costs = measure_rounds(
-        [WARM_ROUNDS, ROUNDS], "runtime=flower", f"strategy={','.join(methods)}", "K=100,1000",
+        [WARM_ROUNDS, ROUNDS], "runtime=flower", f"strategy={','.join(METHODS)}", "K=100,1000",
         f"participation='${{div:{COHORT},${{K}}}}'", "partition=iid",
         "batch_size=1", f"rounds={ROUNDS + 1}",
     )  # fmt: skip
-    for method, (few, many) in zip(methods, costs.reshape(-1, 2, 2), strict=True):
+    print_cohort_costs(costs)
+
+
+def measure_site_rounds(method: str, num_clients: int) -> np.ndarray:
+    """Return the (bytes, CPU seconds) of a round in a deployment of two sites on the loopback."""
+    overrides = (
+        f"strategy={method} K={num_clients} participation={COHORT / num_clients} partition=iid"
+        f" batch_size=1 rounds={SITE_ROUNDS + 1} evaluate.every=1"
+    )
+    # A worker's socket needs a short path.
+    with TemporaryDirectory(prefix="ec") as place:
+        folder = Path(place)
+        config = {"overrides": overrides, "folder": str(folder / "run"), "sweep": ""}
+        app = write_app(folder / "app", "fedlocal", SERVER_APP, CLIENT_APP, config)
+        workers = [{"worker": str(folder / f"w{site}")} for site in range(2)]
+        with LocalDeployment(folder / "d", node_configs=workers) as deployment:
+            totals = [
+                count_costs(find_processes_by_env_tag(deployment.mark))
+                for text in deployment.run(app)
+                if text.startswith(ROUND)
+            ]
+    rounds = SITE_ROUNDS - WARM_SITE_ROUNDS
+    return (totals[-2] - totals[-2 - rounds]) / rounds
+
+
+def show_sites() -> None:
+    """Print the table of `show_cohort` for a deployment."""
+    costs = [measure_site_rounds(method, count) for method in METHODS for count in (100, 1000)]
+    print_cohort_costs(np.array(costs))
+
+
+def print_cohort_costs(costs: np.ndarray) -> None:
+    """Print the (bytes, CPU seconds) of each method with 100 and with 1,000 clients, [4, 2]."""
+    print(heading(["method", "K = 100: MB, CPU ms", "K = 1,000: MB, CPU ms", "ratios"]))
+    for method, (few, many) in zip(METHODS, costs.reshape(-1, 2, 2), strict=True):
         cells = [f"{one[0] / 1e6:.2f}, {one[1] * 1e3:.0f}" for one in (few, many)]
         print(line([method, *cells, ", ".join(f"{ratio:.2f}" for ratio in many / few)]))
     print()
@@ -119,7 +166,12 @@ def show_checkpoints() -> None:
 
 
 if __name__ == "__main__":
-    parts = {"jobs": show_jobs, "cohort": show_cohort, "checkpoints": show_checkpoints}
+    parts = {
+        "jobs": show_jobs,
+        "cohort": show_cohort,
+        "sites": show_sites,
+        "checkpoints": show_checkpoints,
+    }
     print(about("cpu"), end="\n\n")
     for name in sys.argv[1:] or parts:
         parts[name]()
