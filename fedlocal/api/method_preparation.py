@@ -62,7 +62,7 @@ from fedlocal.rounds.evaluations.scoring import Evaluate, sample_train_loss_exam
 from fedlocal.rounds.extensions.attack import find_honest_example_indices, select_honest_clients
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
-from fedlocal.rounds.goal import Goal, KeepBest, resolve_min_max_mode
+from fedlocal.rounds.goal import Goal, KeepBest, choose_selection_column, resolve_min_max_mode
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots.period import period_of
 from fedlocal.utils.checks import check_integer
@@ -316,7 +316,15 @@ def _resolve_monitored_metrics(
     `checkpoint.best`, or else by the metric of early stopping. For each monitored metric, the mode
     "auto" becomes "max" or "min".
     """
-    goal = replace(sim.goal, metric=sim.goal.column)
+    column = sim.goal.column
+    if sim.goal.metric is None and sim.goal.patience is not None:
+        column = choose_selection_column(
+            "goal.patience",
+            column,
+            has_validation=sim.validation is not None,
+            has_classes=sim.decision.has_classes,
+        )
+    goal = replace(sim.goal, metric=column)
     if goal.column not in COST_FIELDS and (goal.is_set or goal.column != Goal().column):
         is_higher = is_higher_better(sim, goal.column)
         mode = resolve_min_max_mode("goal.metric", goal.column, goal.mode, is_higher)

@@ -9,6 +9,7 @@ from fedlocal.data.folds import Site
 from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.migrations import read_stored
 from fedlocal.report.analysis.comparable import SCORE_MEANINGS, mask_incomparable_metrics
+from fedlocal.report.analysis.series import read_selected_scores
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.show import (
     format_time_spent,
@@ -109,10 +110,12 @@ def print_result(
         spent = format_time_spent(summary)
     else:
         name = format_job_log_label(folder, run_metadata, sweep_name)
-    row = _mask_misleading_metrics(job, history[-1], summary)
+    scores = read_selected_scores(summary, history)
+    row = _mask_misleading_metrics(job, history[-1] | scores, summary)
+    selected = f"best round {summary['best_round']}: " if scores else ""
     print(
         escape_control_characters(
-            f"{name}  {format_round_metrics(row)}  {format_round_speed(row)}{spent}"
+            f"{name}  {selected}{format_round_metrics(row)}  {format_round_speed(row)}{spent}"
             f" -> {folder}{note}"
         )
     )

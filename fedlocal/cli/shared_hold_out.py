@@ -25,7 +25,7 @@ class _Scores(NamedTuple):
 
     Attributes:
         holds_out: Whether it scores its clients; None if it does not, and no setting says so.
-        aims_at_clients: Whether its goal is on their accuracy; None without a target or patience.
+        aims_at_clients: Whether its goal is on their accuracy; None without a plain target.
     """
 
     holds_out: bool | None
@@ -67,7 +67,10 @@ def _find_scores(cfg: DictConfig) -> _Scores:
     stated = select_value(cfg, _CLIENTS)
     metric = select_value(cfg, _METRIC)
     aims = metric == _CLIENT_ACCURACY if metric else has_companion and not cfg.get("privacy")
-    has_goal = any(select_value(cfg, f"goal.{key}") is not None for key in ("target", "patience"))
+    # Patience never selects on the clients' test examples by default.
+    has_goal = select_value(cfg, "goal.target") is not None and not select_value(
+        cfg, "goal.patience"
+    )
     return _Scores(
         (suits_clients or None) if stated is None else stated, aims if has_goal else None
     )

@@ -82,6 +82,8 @@ class Job:
         data_function: The user's data function; None for a built-in loader.
         network: Description of the model before its first call; of client 0 if models differ.
         schema: This machine's classes, columns and input scaling in a deployment; else None.
+        test_groups: The group of each example of the test set; None without groups.
+        has_client_hold_out: Whether any test sets of clients come from their training examples.
     """
 
     simulation: AnySimulation
@@ -107,6 +109,8 @@ class Job:
     data_function: DataFunction | None = None
     network: NetworkDescription = field(default_factory=NetworkDescription)
     schema: Schema | None = None
+    test_groups: NDArray[np.int64] | None = None
+    has_client_hold_out: bool = True
 
     @property
     def strategy_simulation(self) -> Simulation:

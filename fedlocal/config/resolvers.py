@@ -39,7 +39,7 @@ def format_folder_suffix(name: str | None) -> str:
 def choose_default_goal_metric(
     personal: Sequence[str] | None, buffers: str, clients: bool | None
 ) -> str | None:
-    """Return the default of `goal.metric`, which early stopping and hyperparameter search use.
+    """Return the default of `goal.metric`, for a target.
 
     This is the mean client accuracy if the model is partly personalized and the clients are
     evaluated. Otherwise it is None, which leaves the choice to the strategy.

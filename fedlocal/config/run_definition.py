@@ -25,8 +25,10 @@ from fedlocal.config.privacy_leaks import (
     find_splits_from_private_data,
 )
 from fedlocal.config.redundancy import check_privacy_allows_redundancy
+from fedlocal.config.replaced_options import flatten_unresolved
 from fedlocal.config.run_length import choose_limits
 from fedlocal.config.runtime import instantiate_clock
+from fedlocal.config.search import is_goal_metric_stated
 from fedlocal.data.clients import Clients
 from fedlocal.data.dataset import Dataset
 from fedlocal.methods.method import Method
@@ -34,6 +36,7 @@ from fedlocal.methods.protocol import RunProtocol
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.rounds.goal import VALIDATION_ACCURACY
 from fedlocal.rounds.privacy.base import GaussianNoise
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
@@ -131,7 +134,14 @@ def fill_evaluation_defaults(
     if cfg.evaluate.clients is None:
         sizes = [len(rows) for rows in partition]
         cfg.evaluate.clients = algorithm.needs_client_evaluation(sizes, is_remote)
-    if cfg.goal.metric is None:
+    if is_goal_metric_stated(cfg):
+        return
+    if cfg.goal.patience is not None:
+        # The built run knows its sets and its task.
+        cfg.goal.metric = None
+    elif flatten_unresolved(cfg.checkpoint)["best"] == "${goal.metric}":
+        cfg.goal.metric = VALIDATION_ACCURACY
+    elif cfg.goal.metric is None:
         cfg.goal.metric = algorithm.choose_goal_column(cfg.evaluate.clients)
 
 

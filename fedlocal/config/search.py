@@ -1,14 +1,26 @@
 """Set the direction of an Optuna search, and let a grid search end after failed trials."""
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
 
 from hydra.core.config_store import ConfigStore
 from hydra.core.plugins import Plugins
-from omegaconf import DictConfig
+from hydra.types import RunMode
+from omegaconf import DictConfig, OmegaConf
 
+from fedlocal.config.errors import ConfigError
 from fedlocal.rounds.cost_budget import is_budget_goal
 from fedlocal.rounds.directions import find_metric_direction
-from fedlocal.rounds.goal import Goal, KeepBest, find_budget
+from fedlocal.rounds.goal import (
+    VALIDATION_ACCURACY,
+    Goal,
+    KeepBest,
+    choose_selection_column,
+    find_budget,
+)
+
+if TYPE_CHECKING:
+    from fedlocal.methods.simulation import AnySimulation
 
 _GRID_SAMPLER = "optuna.samplers.GridSampler"
 
@@ -28,28 +40,65 @@ def set_default_optuna_direction() -> None:
         store.store("optuna", stored.node, group, provider=stored.provider)
 
 
-def choose_search_metric(goal: Goal, best: KeepBest | None) -> KeepBest:
+def is_search(hydra: Any) -> bool:
+    """Return whether a job's sweeper, by Hydra's configuration, chooses values by its results."""
+    is_grid = str(hydra.sweeper["_target_"]).startswith(
+        ("hydra._internal.", "hydra_plugins.fedlocal")
+    )
+    return hydra.mode == RunMode.MULTIRUN and not is_grid
+
+
+def is_goal_metric_stated(cfg: DictConfig) -> bool:
+    """Return whether a command or a file states `goal.metric`, before a build fills it in."""
+    goal: Any = OmegaConf.to_container(cfg.goal, resolve=False)
+    return goal["metric"] is not None and not str(goal["metric"]).startswith("${goal_metric:")
+
+
+def choose_search_metric(sim: "AnySimulation", is_stated: bool) -> KeepBest:
     """Return the name and direction of the metric that a hyperparameter search optimizes.
 
-    This is the metric of the run's stopping `goal`. If the goal is only a budget of time, bytes or
-    steps, it is the metric `best` that selects the best checkpoint, or else the test accuracy.
+    This is the goal's metric if that `is_stated`. For a goal that is only a budget of time, bytes
+    or steps, it is the metric of the best round. Otherwise it is the validation accuracy.
+
+    Raises:
+        ConfigError: The run has no validation accuracy.
     """
-    if find_budget(goal) is None:
-        return KeepBest(goal.column, goal.mode)
-    return best or KeepBest(Goal().column, "max")
+    # Every command imports this file, and it imports torch.
+    from fedlocal.methods.simulation import get_scoring_settings
+
+    is_budget = find_budget(sim.goal) is not None
+    if is_stated and not is_budget:
+        return KeepBest(sim.goal.column, sim.goal.mode)
+    if is_budget and sim.keep_best:
+        return sim.keep_best
+    key = "checkpoint.best" if is_budget else "goal.metric"
+    is_personal = sim.goal.column.startswith("client_")
+    try:
+        column = choose_selection_column(
+            "a search",
+            sim.goal.column if is_personal else Goal().column,
+            has_validation=sim.validation is not None,
+            has_classes=get_scoring_settings(sim).has_classes,
+        )
+    except ValueError as error:
+        raise ConfigError(str(error).replace("goal.metric", key)) from error
+    if column != VALIDATION_ACCURACY:
+        # The sweeper has chosen its direction before any data were read.
+        raise ConfigError(f"a search has no accuracy to maximize here; state {key}={column}")
+    return KeepBest(column, "max")
 
 
 def choose_search_direction(cfg: DictConfig, metric: str | None, mode: str) -> str:
     """Return "maximize" or "minimize" for a hyperparameter search on `metric`.
 
     `mode` is "max", "min", or "auto" to infer the direction from the metric's definition or name. A
-    `metric` of None means test accuracy. If the run's goal is only a budget of time, bytes or
+    `metric` of None means validation accuracy. If the run's goal is only a budget of time, bytes or
     steps, `checkpoint.best` and `checkpoint.mode` replace both arguments.
     """
     if is_budget_goal(cfg.get("goal")):
         metric = cfg.checkpoint.best
         mode = cfg.checkpoint.mode if metric else "auto"
-    column = metric or Goal().column
+    column = metric or VALIDATION_ACCURACY
     metrics = _build_metrics_or_empty(cfg) if mode == "auto" and cfg.get("metrics") else {}
     # Every trial asks for goal.mode if the direction is unknown.
     is_larger = find_metric_direction(column, metrics) if mode == "auto" else mode == "max"

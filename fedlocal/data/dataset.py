@@ -95,6 +95,7 @@ class Dataset:
         has_optional_ids: Whether the client ids are present only because the run's settings ask for
             them, such as `partition=natural`. Folds and size limits ignore such ids, so that they
             select the same examples under every partition.
+        test_groups: Group of each test example of a table, int64 [m]; None without groups.
 
     Raises:
         ValueError: NaN or inf, lengths or shapes that do not fit, a label or token out of range,
@@ -128,6 +129,7 @@ class Dataset:
     categories: NDArray[np.int64] | None = None
     origin: DataOrigin = dataclasses.field(default_factory=DataOrigin)
     has_optional_ids: bool = False
+    test_groups: NDArray[np.int64] | None = None
 
     def __post_init__(self) -> None:
         for part in ("test", "val"):

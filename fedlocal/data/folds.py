@@ -143,7 +143,8 @@ def split_off_test_set(dataset: Dataset, test_rows: IntArray, keeps_client_ids: 
             test sets of clients that still train.
     """
     ids = dataset.client_ids
-    ties = dataset.ties
+    if (ties := dataset.ties) is not None:
+        ties.check_known()
     is_trained = np.ones(len(dataset.y_train), dtype=bool)
     is_trained[test_rows] = False
     train = find_true_indices(is_trained)

@@ -20,11 +20,18 @@ class Ties:
             this is None, the held-out groups are drawn at random.
         names: Name of each example's group, or "" for none, by which a deployment site recognizes a
             group after its table has been edited. None if unknown, as after `take`.
+        doubt: Why the groups are unknown, so that no split is possible; else "".
     """
 
     groups: IntArray
     times: FloatArray | None = None
     names: Sequence[str] | None = None
+    doubt: str = ""
+
+    def check_known(self) -> None:
+        """Raise ValueError if the groups are unknown; every split calls this first."""
+        if self.doubt:
+            raise ValueError(self.doubt)
 
     @property
     def count(self) -> int:
@@ -34,7 +41,7 @@ class Ties:
     def take(self, rows: IntArray) -> "Ties":
         """Return the groups and times of these examples."""
         groups = np.unique(self.groups[rows], return_inverse=True)[1]
-        return Ties(groups, None if self.times is None else self.times[rows])
+        return Ties(groups, None if self.times is None else self.times[rows], None, self.doubt)
 
     def rarest(self, labels: IntArray) -> IntArray:
         """Return a label for each group, [G]: the globally rarest label among its examples.

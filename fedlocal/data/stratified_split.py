@@ -139,6 +139,7 @@ def split_off_validation_set(
     labels: NDArray[Any] = dataset.y_train.cpu().numpy() if has_labels else np.zeros(count, "i1")
     owners = np.zeros(count, np.int64) if ids is None else ids
     if ties is not None:
+        ties.check_known()
         labels = ties.rarest(labels)
         owners = ties.rarest(owners)
     if ties is not None and ties.times is not None:

@@ -22,6 +22,7 @@ from fedlocal.runs.results.coefficients import fit_coefficient_table
 from fedlocal.runs.results.devices import get_node_devices
 from fedlocal.runs.results.method_predictions import compute_method_test_predictions
 from fedlocal.runs.results.predictions import compute_test_predictions
+from fedlocal.runs.results.predictions_file import NO_GROUPS
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import (
     format_csv,
@@ -31,6 +32,7 @@ from fedlocal.runs.results.result_files import (
 from fedlocal.runs.results.retimed import explain_clock_dependence
 from fedlocal.runs.results.sites import summarize_sites
 from fedlocal.runs.results.workload import summarize_workload
+from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.published import PUBLISHED
@@ -96,6 +98,7 @@ def write_run_results(
     else:
         predictions = compute_method_test_predictions(sim, result, site)
     if predictions is not None:
+        predictions = predictions._replace(group=_list_predicted_groups(job, is_site=bool(site)))
         write_atomically(folder / PREDICTIONS, predictions.save)
     if job.terms and sim.account is not None:
         log.warning(
@@ -160,3 +163,18 @@ def _count_test_examples(sim: AnySimulation) -> int:
     if sim.test is None:
         return 0
     return len(sim.test.y if isinstance(sim.test, Examples) else sim.test.rows)
+
+
+def _list_predicted_groups(job: Job, is_site: bool) -> IntArray:
+    """Return the group of each example that has a stored prediction; empty without groups.
+
+    `is_site` says whether the test set is a held-out client, which precedes the clients' own sets.
+    """
+    sim = job.simulation
+    if sim.client_test is None or is_site:
+        return NO_GROUPS if job.test_groups is None else job.test_groups
+    groups = job.test_groups
+    if job.has_client_hold_out:
+        groups = None if sim.clients.ties is None else sim.clients.ties.groups
+    rows = np.concatenate([sim.client_test.rows[k] for k in sim.client_ids])
+    return NO_GROUPS if groups is None else groups[rows]

@@ -15,6 +15,7 @@ from fedlocal.migrations.releases import parse_release
 from fedlocal.migrations.rules import (
     LOST_CLIENTS_RULE,
     RULES,
+    SHOWN_BY_DIGEST,
     SPLIT_RULE,
     has_lost_clients,
     list_later_corrections,
@@ -261,7 +262,7 @@ def list_saved_result_rules(folder: Path, summary: Content, record: Any) -> list
     if record is None:
         number = int(ledger.get("format", 1)) if ledger else max(_FIRST_RELEASES)
         release = _FIRST_RELEASES.get(min(number, max(_FIRST_RELEASES)), (0, number))
-        shown_elsewhere = "parser", LOST_CLIENTS_RULE
+        shown_elsewhere = *SHOWN_BY_DIGEST, LOST_CLIENTS_RULE
         return [name for name in list_later_corrections(release) if name not in shown_elsewhere]
     names = {*list_later_corrections(parse_release(record.version)), *record.superseded_rules}
     batch_size = int(ledger.get("batch_size", 0))

@@ -12,6 +12,7 @@ from fedlocal.migrations.releases import Release, has_all_keys, infer_writer_ver
 from fedlocal.migrations.rules import (
     KEPT_UNLESS_LISTED,
     RULES,
+    SHOWN_BY_DIGEST,
     has_default_drift_rate,
     list_superseded_rules,
     may_need_more_gradients,
@@ -243,8 +244,8 @@ def _migrate_summary(summary: Content) -> Content:
     config, rules = _migrate_config(summary, release)
     kept = [name for name in KEPT_UNLESS_LISTED if name not in (*listed, *rules)]
     rules += [name for name in kept if RULES[name].may_apply(flatten(config))]
-    # The summary's digest of the data shows whether the parser made a difference.
-    return summary | {"config": config, "superseded_rules": [r for r in rules if r != "parser"]}
+    rules = [name for name in rules if name not in SHOWN_BY_DIGEST]
+    return summary | {"config": config, "superseded_rules": rules}
 
 
 def _migrate_record(record: Content) -> Content:

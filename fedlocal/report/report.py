@@ -24,7 +24,7 @@ from fedlocal.report.analysis.measured_seconds import (
     has_measured_seconds,
     list_measured_time_notes,
 )
-from fedlocal.report.analysis.series import AXES
+from fedlocal.report.analysis.series import AXES, read_selected_scores
 from fedlocal.report.analysis.swept_keys import (
     list_identical_weights_notes,
     list_unapplied_override_notes,
@@ -219,6 +219,10 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     Raises:
         ValueError: An option does not fit the runs; the message lists the valid values.
     """
+    runs = [
+        run._replace(summary=run.summary | read_selected_scores(run.summary, run.history))
+        for run in runs
+    ]
     runs, notes = _apply_clock_changes([*map(hide_derived_overrides, runs)], options.clock)
     runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
     notes = notes + new_notes
@@ -260,6 +264,8 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     has_time_per_example = options.clock is not None and "seconds_per_example" in options.clock
     remarks = list_mixed_dataset_notes(runs) + list_unequal_train_size_notes(runs) + notes
     remarks += list_scoring_notes(runs) + list_measured_time_notes(runs)
+    if any(run.summary.get("best_round") for run in runs):
+        remarks.append("the scores of a run that selects a best round are those of that round")
     if not has_time_per_example:
         remarks += _list_batch_size_timing_notes(runs)
     return Report(

@@ -10,6 +10,7 @@ from fedlocal.rounds.directions import infer_higher_is_better
 from fedlocal.utils.checks import check_number
 
 Mode = Literal["auto", "max", "min"]
+VALIDATION_ACCURACY = "validation_accuracy"
 # Keys of the summary.
 TARGET_COST_KEYS = ("rounds_to_target", "bytes_to_target", "sim_seconds_to_target")
 
@@ -67,6 +68,37 @@ def describe_missing_set(metric_name: str, *, has_validation: bool, has_test: bo
     return ""
 
 
+def choose_selection_column(
+    selector: str, test_column: str, *, has_validation: bool, has_classes: bool
+) -> str:
+    """Return the validation metric by which a run selects, if the user states no metric.
+
+    Args:
+        selector: What selects, such as "goal.patience", for the error message.
+        test_column: The default metric of a plain target.
+        has_validation: Whether the run has a validation set.
+        has_classes: Whether the task has an accuracy.
+
+    Raises:
+        ValueError: Only test examples could decide.
+    """
+    column = VALIDATION_ACCURACY if has_classes else "validation_loss"
+    if test_column != Goal().column:
+        raise ValueError(
+            f"{selector} selects on validation data, but personalized models are scored only on"
+            f" the clients' test examples. State goal.metric={test_column} to select on those,"
+            " which makes that score too good, or give a fixed number of rounds"
+        )
+    if not has_validation:
+        raise ValueError(
+            f"{selector} selects on validation data, and the run has none; set"
+            " dataset.validation_fraction=0.1, or pass validation= to simulate. To select on the"
+            " test set, such as a deployment's dataset.test, which makes its score too good, state"
+            f" goal.metric={column.replace('validation', 'test')}"
+        )
+    return column
+
+
 class KeepBest(NamedTuple):
     """The criterion by which a run keeps the model of its best round.
 
@@ -84,8 +116,9 @@ class Goal:
     """Target value of a metric, early stopping, or a budget of time, bytes or steps.
 
     Attributes:
-        metric: The metric column to monitor. None uses client_accuracy_mean in a run that evaluates
-            personalized models in addition to the global model, and test_accuracy otherwise.
+        metric: The metric column to monitor. With `patience`, None uses validation_accuracy, or
+            validation_loss without classes. Otherwise it uses client_accuracy_mean in a run that
+            evaluates personalized models in addition to the global model, or else test_accuracy.
             With sim_seconds, uplink_bytes, downlink_bytes or local_steps, the target is a budget:
             the run ends with the round that reaches it.
         target: Value to reach. The summary reports the rounds, bytes and simulated seconds needed

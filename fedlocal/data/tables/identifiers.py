@@ -1,7 +1,8 @@
 """Detect identifier columns, such as patient numbers, which a model would memorize."""
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -10,6 +11,7 @@ from fedlocal.data.tables.columns import (
     Frame,
     column_to_strings,
     filter_column_names_by_dtype,
+    uppercase_text_column,
 )
 from fedlocal.utils.arrays import IntArray
 
@@ -29,6 +31,11 @@ PERSON_ID_NAME = re.compile(
 )
 # Column names that identify persons if values are numbered or many; "subject" may mean a topic.
 PERSON_NOUN = re.compile(rf"(?i){_PERSON_WORDS}")
+# Further names of persons' identifiers, among those of `RECORD_ID_NAME`.
+_PERSON_ROLE_ID = re.compile(
+    rf"(?i)(.*[\W_])?({_PERSON_WORDS}|customer|user|student|employee|member|speaker|respondent"
+    r"|individual|donor|child)[\W_]?(id|uuid|guid)"
+)
 UNNAMED_COLUMN_REASON = "has no name, like an index that pandas wrote"
 # Minimum number of rows for which consecutive integers in any order are a row counter.
 MIN_IDENTIFIER_ROWS = 10
@@ -67,37 +74,78 @@ def find_identifier_columns(frames: Sequence[Frame], columns: Sequence[str]) -> 
     return reasons
 
 
-def suggest_group_column(
-    frame: Frame, columns: Collection[str], client_ids: IntArray | None
-) -> list[str]:
-    """Suggest `dataset.group` if one of `columns` seems to identify persons with several rows.
+class Grouping(NamedTuple):
+    """What the identifiers of a table say about its groups of rows.
 
-    Without that setting, one person's rows could be in both the training and the test set.
-    `client_ids` gives each row's client; equal IDs at different clients are different persons.
-
-    Returns:
-        A list with one warning message, or an empty list.
+    Attributes:
+        column: The identifier of persons who have several rows; None if there is not exactly one.
+        doubt: Why the rows cannot be split without a further setting; "" if they can.
     """
+
+    column: str | None = None
+    doubt: str = ""
+
+
+def find_grouping(
+    frame: Frame, columns: Iterable[str], dropped: Collection[str], client_ids: IntArray | None
+) -> Grouping:
+    """Find the column whose equal values must stay on one side of every split.
+
+    Args:
+        frame: The rows.
+        columns: The columns that are neither the target, nor the client, nor stated as inputs.
+        dropped: Those that the user has dropped. They count only if they identify persons, and if
+            no other column does.
+        client_ids: The client of each row; None for a single client.
+    """
+    named = [name for name in columns if _is_identifier_name(name)]
+    identifiers = [name for name in named if _count_distinct_if_id_like(frame[name])]
+    if any(map(_is_person_id_name, identifiers)):
+        # The number says who is a namesake.
+        identifiers = [name for name in identifiers if not _is_proper_name(name)]
+    owners = np.zeros(len(frame), np.int64) if client_ids is None else client_ids
+    repeated = [name for name in identifiers if _has_repeats(frame[name], owners)]
+    candidates = [name for name in repeated if name not in dropped]
+    if not any(map(_is_person_id_name, candidates)):
+        candidates += [name for name in repeated if name in dropped and _is_person_id_name(name)]
+    if not candidates:
+        return Grouping()
+    if len(candidates) == 1 and _is_person_id_name(candidates[0]):
+        return Grouping(candidates[0])
+    first = next(filter(_is_person_id_name, candidates), candidates[0])
+    return Grouping(
+        doubt=f"several rows have the same {' or '.join(candidates)}, so a split by row could test"
+        f" on what the model was trained on. dataset.group={first} keeps such rows together, and"
+        " dataset.group=false splits by row; a column that does not tie rows belongs in"
+        " dataset.drop, or as an input in dataset.keep"
+    )
+
+
+def _has_repeats(column: Column, owners: IntArray) -> bool:
+    """Return whether several rows of an identifier, whose clients are `owners`, are one unit."""
     import pandas as pd
 
-    candidates = [
-        name
-        for name in columns
-        if _is_identifier_name(name) and _count_distinct_if_id_like(frame[name])
-    ]
-    for name in sorted(candidates, key=lambda name: "name" in name.lower()):
-        # Clients may number their persons alike.
-        pairs = pd.DataFrame(
-            {"name": frame[name], "owner": 0 if client_ids is None else client_ids}
-        )
-        count = int(pairs.dropna().duplicated(keep=False).sum())
+    name = str(column.name)
+    pairs = pd.DataFrame({"value": uppercase_text_column(column), "owner": owners}).dropna()
+    is_repeated = pairs.duplicated(keep=False)
+    if pairs["owner"].nunique() == len(pairs[~pairs.duplicated()]):
+        # The column names the clients.
+        return False
+    if _is_proper_name(name):
         # A few namesakes are not one person.
-        if count > len(frame) / 2 * ("name" in name.lower()):
-            return [
-                f"{count} rows share their {name} with others; if these rows belong to one person,"
-                f" dataset.group={name} keeps them from being in both the training and the test set"
-            ]
-    return []
+        return bool(is_repeated.mean() > 0.5)
+    # Clients that number their persons alike share most values; patients who move share a few.
+    shared = pairs["value"].duplicated(keep=False).groupby(pairs["owner"]).mean().max()
+    return bool(is_repeated.any() or (_is_person_id_name(name) and 0 < shared <= 0.5))
+
+
+def _is_proper_name(name: str) -> bool:
+    return "name" in name.lower()
+
+
+def _is_person_id_name(name: str) -> bool:
+    patterns = PERSON_ID_NAME, PERSON_NOUN, _PERSON_ROLE_ID
+    return not _is_proper_name(name) and any(pattern.fullmatch(name) for pattern in patterns)
 
 
 def _is_identifier_name(name: str) -> bool:

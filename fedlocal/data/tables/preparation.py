@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -55,7 +55,8 @@ class Preparation:
             for privacy accounting.
         notation: Codes for missing values, and units.
         marked: Columns with a missing-value indicator; the indicators follow all other inputs.
-        group: Grouping column, or None. Rows with the same value stay together in every split.
+        group: Grouping column, whose equal values stay together in every split. With None a site
+            looks for one, and with False it does not.
         layouts: The parsing options of each file (encoding, separator, header), by file name.
     """
 
@@ -66,7 +67,7 @@ class Preparation:
     learnt: tuple[str, ...] = ()
     notation: Notation = field(default_factory=Notation)
     marked: tuple[str, ...] = ()
-    group: str | None = None
+    group: str | Literal[False] | None = None
     layouts: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     @cached_property
@@ -117,7 +118,7 @@ class Preparation:
         names = [*(column.name for column in self.columns), *extra_columns]
         sheet = match_column_case(sheet, names)
         check_required_columns([sheet], names, f"{TRAINING_DATA_NAME} have")
-        sheet = self.notation.apply_to_sheet(sheet, names, self.text_columns, [self.group])
+        sheet = self.notation.apply_to_sheet(sheet, names, self.text_columns, [self.group or None])
         units = {name: sheet.units[name] for name in names if name in sheet.units}
         for name, unit in units.items():
             resolve_unit(

@@ -5,6 +5,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import Literal
 
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.inputs import Category, ColumnRule, Range
@@ -51,7 +52,7 @@ class PublicKnowledge:
     source: str = ""
     notation: Notation = field(default_factory=Notation)
     marked: tuple[str, ...] = ()
-    group: str | None = None
+    group: str | Literal[False] | None = None
 
     @property
     def text_columns(self) -> list[str]:

@@ -21,7 +21,7 @@ from fedlocal.data.tables.columns import (
 )
 from fedlocal.data.tables.differences import list_client_column_warnings
 from fedlocal.data.tables.files.frames import Sheet, warn_of_almost_numeric_columns
-from fedlocal.data.tables.identifiers import find_identifier_columns, suggest_group_column
+from fedlocal.data.tables.identifiers import Grouping, find_grouping, find_identifier_columns
 from fedlocal.data.tables.missing import describe_possible_missing_codes
 from fedlocal.data.tables.notation import Notation, match_column_case
 from fedlocal.data.tables.sheets import (
@@ -42,6 +42,7 @@ _CLIENT_COLUMN_NAME = re.compile(r"client([ _-]?(id|name))?", re.IGNORECASE)
 
 # Name of the client that gets the rows whose client cell is empty.
 UNNAMED_CLIENT = "without a name"
+DROPPED_REASON = "listed in drop"
 
 
 @dataclass(frozen=True)
@@ -55,7 +56,8 @@ class ColumnRoles:
         client: Column that names the client of each row.
         drop: Columns to exclude from the inputs.
         keep: Columns to keep as inputs although they look like record identifiers.
-        group: Grouping column. Rows with the same value stay together in every split.
+        group: Grouping column. Rows with the same value stay together in every split. None
+            looks for an identifier of persons, and False splits by row.
         split_by: Column of dates or numbers; the latest rows form the test set.
         notation: Missing-value codes and unit conversions.
         inputs: If a preprocessing file selects the columns, the target's name followed by the input
@@ -93,6 +95,7 @@ class TableRows:
         client_ids: Client of each example, an index of `client_names`; None without clients.
         client_names: Names of the clients.
         dropped_rows: Reason for dropped rows, keyed by a phrase such as "3 rows".
+        grouping: What was found in place of a stated `roles.group`.
     """
 
     sheets: Sequence[Sheet]
@@ -103,6 +106,7 @@ class TableRows:
     client_ids: IntArray | None
     client_names: tuple[str, ...]
     dropped_rows: Mapping[str, str] = field(default_factory=dict)
+    grouping: Grouping = field(default_factory=Grouping)
 
     @property
     def target(self) -> str:
@@ -158,8 +162,9 @@ def read_rows(
         # The words for missing values may be classes.
         return read_rows(path, replace(roles, target=resolved.target), parse_files)
     left_out = dict.fromkeys(
-        resolve_column_selectors([*present], roles.drop, "drop"), "listed in drop"
+        resolve_column_selectors([*present], roles.drop, "drop"), DROPPED_REASON
     )
+    dropped = {*left_out}
     role_reasons = {
         resolved.group: "is the group column",
         resolved.split_by: "is the split_by column",
@@ -192,7 +197,25 @@ def read_rows(
     )
     for name in filter(None, (resolved.target, resolved.split_by)):
         rows = rows.filter_rows(rows.frame[name].notna().to_numpy(), f"no {name}")
-    return rows
+    if roles.group is not None:
+        return rows
+    stated = {resolved.target, resolved.client, resolved.split_by, *kept, *(roles.inputs or ())}
+    others = [name for name in present if name not in stated]
+    return _apply_grouping(rows, find_grouping(rows.frame, others, dropped, rows.client_ids))
+
+
+def _apply_grouping(rows: TableRows, grouping: Grouping) -> TableRows:
+    """Return the rows with the group column that was found, which is then no input."""
+    if (column := grouping.column) is None:
+        return replace(rows, grouping=grouping)
+    reason = "is the group column: its rows stay on one side of every split"
+    return replace(
+        rows,
+        roles=replace(rows.roles, group=column),
+        inputs=[name for name in rows.inputs if name != column],
+        left_out=rows.left_out | {column: reason},
+        grouping=grouping,
+    )
 
 
 def _resolve_column_roles(
@@ -215,7 +238,7 @@ def _resolve_column_roles(
     resolved: dict[str, Any] = {
         key: resolve_column_name(columns, name, key)
         for key, name in requested.items()
-        if name is not None
+        if name is not None and not (key == "group" and name is False)
     }
     if conflicts := [
         key for key in ("group", "split_by") if resolved.get(key, 0) == resolved.get("target")
@@ -243,7 +266,8 @@ def _resolve_column_roles(
                 f" {format_name_list(sorted(targets))}; target=COLUMN says which one to predict"
             )
         resolved["target"] = targets.pop()
-    return replace(roles, **resolved, notation=roles.notation.resolve_column_names(columns))
+    notation = roles.notation.resolve_column_names(columns)
+    return replace(roles, **{"group": None} | resolved, notation=notation)
 
 
 def _assign_clients(
@@ -333,9 +357,6 @@ def check_units_and_values(path: Path, rows: TableRows, input_columns: Sequence[
             rows.frame, [rows.target, *input_columns], rows.client_ids, rows.client_names
         )
     lines += _list_client_split_column_warnings(rows, input_columns)
-    if roles.group is None:
-        others = [name for name in rows.frame if name not in (rows.target, roles.client)]
-        lines += suggest_group_column(rows.frame, others, rows.client_ids)
     for line in lines:
         log.warning("%s: %s", path, line)
     return replace(roles.notation, units=units)

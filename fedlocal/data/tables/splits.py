@@ -29,7 +29,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def encode_group_column(column: Column) -> IntArray:
+def number_groups(column: Column) -> IntArray:
     """Convert a grouping column, such as the patient id, to one integer group id per row.
 
     Ids count from 0 in order of first appearance, ignoring letter case. A row without a value is a
@@ -38,29 +38,35 @@ def encode_group_column(column: Column) -> IntArray:
     import pandas as pd
 
     groups, values = pd.factorize(uppercase_text_column(column))
-    if num_merged := column.nunique() - len(values):
+    groups[groups < 0] = len(values) + np.arange((groups < 0).sum())
+    return groups.astype(np.int64)
+
+
+def encode_group_column(column: Column) -> IntArray:
+    """Return the result of `number_groups`, and warn of merged and missing values."""
+    if num_merged := column.nunique() - uppercase_text_column(column).nunique():
         log.warning(
             "%d values of %s differ from other values only in letter case, and are merged with"
             " them",
             num_merged,
             column.name,
         )
-    if num_missing := int((groups < 0).sum()):
+    if num_missing := int(column.isna().sum()):
         log.warning("%d rows have no %s, and each is a group of its own", num_missing, column.name)
-        groups[groups < 0] = len(values) + np.arange(num_missing)
-    return pd.factorize(groups)[0].astype(np.int64)
+    return number_groups(column)
 
 
 def build_split_constraints(rows: TableRows) -> Ties | None:
     """Return each row's group id and timestamp, which train/test splits must respect.
 
     They come from the columns that the settings `group` and `split_by` name. The result is None if
-    neither is set.
+    there is neither such a column nor a doubt about one.
     """
     group = rows.roles.group
     date = rows.roles.split_by
     frame = rows.frame
-    if group is None and date is None:
+    doubt = rows.grouping.doubt
+    if group is None and date is None and not doubt:
         return None
     groups = np.arange(len(frame)) if group is None else encode_group_column(frame[group])
     if group is not None and rows.client_ids is not None:
@@ -70,9 +76,9 @@ def build_split_constraints(rows: TableRows) -> Ties | None:
                 "%d values of %s occur at several clients; each is one group", shared, group
             )
     if date is None:
-        return Ties(groups, None)
+        return Ties(groups, doubt=doubt)
     times, _ = parse_time_column(rows.sheets, str(date))
-    return Ties(groups, times[frame.index])
+    return Ties(groups, times[frame.index], doubt=doubt)
 
 
 def split_at_random(
@@ -206,5 +212,6 @@ def check_groups_disjoint(path: Path, test_groups: Column, train_groups: Column)
     if len(overlap):
         raise ValueError(
             f"{path}: {len(overlap)} values of {test_groups.name} are in the training examples, too"
-            f" ({format_name_list(overlap)}); take their rows out of one table"
+            f" ({format_name_list(overlap)}); take their rows out of one table, or state with"
+            " dataset.group=false that rows are independent"
         )

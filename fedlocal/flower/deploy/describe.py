@@ -57,8 +57,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add(
         "--group",
+        type=lambda name: name.lower() != "false" and name,
         metavar="COLUMN",
-        help="column that identifies groups of rows that stay together, such as a patient's rows",
+        help="column whose equal values keep rows together (default: a repeated identifier of"
+        " persons, such as patient_id); false treats rows as independent",
     )
     add(
         "--missing",

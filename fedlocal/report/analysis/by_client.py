@@ -22,7 +22,12 @@ from fedlocal.report.analysis.loss_growth import HAS_GROWN_LOSS, has_grown_loss
 from fedlocal.report.analysis.series import COSTS, REGION_COSTS, Series, is_evaluation_metric
 from fedlocal.report.overrides import NAME, get_run_setting_text, is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.runs.results.predictions_file import MAX_LISTED_CLIENTS, Predictions, load_predictions
+from fedlocal.runs.results.predictions_file import (
+    MAX_LISTED_CLIENTS,
+    NO_GROUPS,
+    Predictions,
+    load_predictions,
+)
 from fedlocal.utils.run_layout import PREDICTIONS
 
 CLIENT = "client"
@@ -163,12 +168,22 @@ def _pool_predictions(runs: Sequence[FinishedRun]) -> LabeledPredictions:
         stored = read_run_predictions(run)
         owner, client = run.summary.get(PREDICTION_SELECTOR, ("", None))
         if stored is None or owner not in stored.owners:
-            return LabeledPredictions(np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros(0))
+            return LabeledPredictions(
+                np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros(0), NO_GROUPS
+            )
         model = stored.owners.tolist().index(owner)
         rows = slice(None) if client is None else (stored.names == client)[stored.client]
         logit = stored.logit[model, rows] if len(stored.logit) else np.zeros(0)
-        parts.append(LabeledPredictions(stored.target[rows], stored.predicted[model, rows], logit))
-    return LabeledPredictions(*map(np.concatenate, zip(*parts, strict=True)))
+        groups = stored.group if len(stored.group) else np.arange(len(stored.target))
+        # Folds share no group.
+        groups = groups[rows] * len(runs) + len(parts)
+        if not len(stored.group) and run.summary.get("config", {}).get("dataset", {}).get("group"):
+            # Up to 0.10, a run did not store its groups.
+            groups = NO_GROUPS
+        target, predicted = stored.target[rows], stored.predicted[model, rows]
+        parts.append(LabeledPredictions(target, predicted, logit, groups))
+    pooled = LabeledPredictions(*map(np.concatenate, zip(*parts, strict=True)))
+    return pooled if len(pooled.group) == len(pooled.target) else pooled._replace(group=NO_GROUPS)
 
 
 def pool_folds_by_seed(group: Group) -> list[LabeledPredictions]:

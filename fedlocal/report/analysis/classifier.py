@@ -2,6 +2,8 @@
 
 DeLong, DeLong, Clarke-Pearson. Comparing the Areas under Two or More Correlated Receiver Operating
 Characteristic Curves. Biometrics 44, 1988.
+
+Obuchowski. Nonparametric Analysis of Clustered ROC Curve Data. Biometrics 53, 1997.
 """
 
 from math import nan
@@ -29,11 +31,13 @@ class LabeledPredictions(NamedTuple):
         target: True classes, [n].
         predicted: Predicted classes, [n].
         logit: Logits of class 1, [n]; empty unless the task is binary.
+        group: The group of each example, such as its patient, [n]; empty if the groups are unknown.
     """
 
     target: IntArray
     predicted: IntArray
     logit: FloatArray
+    group: IntArray
 
     @property
     def is_defined(self) -> bool:
@@ -61,17 +65,29 @@ class LabeledPredictions(NamedTuple):
         return float(is_correct.mean()) if len(is_correct) else nan
 
     def compute_auc(self) -> tuple[float, float]:
-        """Return (area under the ROC curve, DeLong's estimate of its variance)."""
+        """Return (area under the ROC curve, its variance with each group as one unit).
+
+        The estimate is Obuchowski's, which equals DeLong's if each group has one example.
+        """
         if not self.has_both_classes:
             return nan, nan
-        positives = np.sort(self.logit[self.target == 1])
-        negatives = np.sort(self.logit[self.target == 0])
-        above = _compute_fraction_below(negatives, positives)
-        below = 1 - _compute_fraction_below(positives, negatives)
-        if min(len(positives), len(negatives)) < 2:
-            return float(above.mean()), nan
-        variance = above.var(ddof=1) / len(positives) + below.var(ddof=1) / len(negatives)
-        return float(above.mean()), float(variance)
+        is_positive = self.target == 1
+        positives, negatives = self.logit[is_positive], self.logit[~is_positive]
+        above = _compute_fraction_below(np.sort(negatives), positives)
+        below = 1 - _compute_fraction_below(np.sort(positives), negatives)
+        auc = float(above.mean())
+        if not len(self.group):
+            return auc, nan
+        ids, groups = np.unique(self.group, return_inverse=True)
+        variance = 0.0
+        shares = list[FloatArray]()
+        for members, fractions in (groups[is_positive], above), (groups[~is_positive], below):
+            if (count := len(np.unique(members))) < 2:
+                return auc, nan
+            shares.append(np.bincount(members, fractions - auc, len(ids)) / len(members))
+            variance += count / (count - 1) * shares[-1] @ shares[-1]
+        variance += 2 * len(ids) / (len(ids) - 1) * shares[0] @ shares[1]
+        return auc, max(float(variance), 0.0)
 
     def compute_roc_curve(self) -> FloatArray:
         """Return the sensitivity at each of `FALSE_POSITIVE_RATES`."""

@@ -4,7 +4,7 @@ A plain run draws its own curves, so this module uses NumPy and does not import 
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from math import nan
 from typing import Any, NamedTuple
 
@@ -96,6 +96,18 @@ def is_evaluation_metric(key: str) -> bool:
     return EVALUATION_PATTERN.fullmatch(key) is not None
 
 
+def is_score(key: str) -> bool:
+    """Return whether a column scores a round's model, unlike a cost that the run accumulates."""
+    return key.startswith(("train_", "test_", "validation_", "client_", "personal_"))
+
+
+def read_selected_scores(summary: Mapping[str, Any], history: Sequence[Row]) -> Row:
+    """Return the scores of a run's best round; {} if it selects none, or has diverged."""
+    selected = None if summary.get("divergence") else summary.get("best_round")
+    row = history[selected - 1] if selected and selected <= len(history) else {}
+    return {key: value for key, value in row.items() if is_score(key) and value is not None}
+
+
 # Caption on how `Series` treats runs that end early.
 EARLY_END_NOTE = "a run that ended early keeps its last value"
 
@@ -182,9 +194,11 @@ def has_runs_of_unequal_length(groups: Sequence[Group]) -> bool:
 def get_last_value(run: FinishedRun, metric: str) -> float:
     """Return a run's last logged value of a metric, else that of its summary, else nan.
 
-    The `best_*` metrics exist only in the summary.
+    The scores of a run that selects a round end with that round. The `best_*` metrics exist only in
+    the summary.
     """
-    rows = [run.summary, *run.history][::-1]
+    end = run.summary.get("best_round") if is_score(metric) and not run.diverged else None
+    rows = [run.summary, *run.history[:end]][::-1]
     return next((row[metric] for row in rows if row.get(metric) is not None), nan)
 
 

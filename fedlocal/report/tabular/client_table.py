@@ -19,8 +19,8 @@ from fedlocal.report.tabular.tables import write_csv
 NOTES = (
     "n is the number of test examples.",
     "The test examples of the folds are pooled; scores are means over seeds.",
-    "The interval of the AUC (95%, DeLong) reflects the sampling of test examples, with the models"
-    " held fixed.",
+    "The interval of the AUC (95%, DeLong) reflects the sampling of test examples, or of their"
+    " groups (Obuchowski), with the models held fixed.",
 )
 
 

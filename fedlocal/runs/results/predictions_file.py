@@ -15,6 +15,7 @@ NO_CLASS = -1
 # With more clients, reports do not list each client, and no client's model is evaluated on the
 # other clients' test sets.
 MAX_LISTED_CLIENTS = 20
+NO_GROUPS = np.zeros(0, np.int64)
 
 
 class Predictions(NamedTuple):
@@ -30,6 +31,7 @@ class Predictions(NamedTuple):
         owners: The client that owns each model; "" for the first model, [M].
         predicted: Predicted classes, [M, n].
         logit: Log-odds of class 1 against class 0, [M, n]; empty with more than two classes.
+        group: The group of each example, such as its patient, [n]; empty without groups.
     """
 
     names: NDArray[np.str_]
@@ -38,6 +40,7 @@ class Predictions(NamedTuple):
     owners: NDArray[np.str_]
     predicted: IntArray
     logit: FloatArray
+    group: IntArray = NO_GROUPS
 
     def save(self, path: Path) -> None:
         """Write the predictions to a compressed .npz file."""
@@ -52,4 +55,5 @@ def load_predictions(path: Path) -> Predictions:
     """
     verify_checksum(path)
     with wrap_parse_errors(path, "the predictions of a run"), np.load(path) as arrays:
-        return Predictions(*(arrays[name] for name in Predictions._fields))
+        stored = {"group": NO_GROUPS, **arrays}
+        return Predictions(*(stored[name] for name in Predictions._fields))

@@ -130,4 +130,6 @@ def _pad_groups(own: Ties, counts: Sequence[int], client: int) -> Ties:
     """Return the site's groups of rows, such as patients, and a group for each placeholder."""
     before = sum(counts[:client])
     after = sum(counts[client + 1 :])
-    return Ties(np.insert(own.count + np.arange(before + after), before, own.groups))
+    return Ties(
+        np.insert(own.count + np.arange(before + after), before, own.groups), doubt=own.doubt
+    )

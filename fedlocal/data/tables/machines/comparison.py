@@ -152,7 +152,7 @@ def build_joint_overview(stats_by_file: Descriptions, preprocessing: Preparation
     rows = np.array([each["rows"] for each in tables])
     target_stats = [each["target"] for each in tables]
     counts: dict[tuple[str, str], Any] = {ROWS: rows}
-    if preprocessing.group is not None:
+    if preprocessing.group:
         counts[COUNT, GROUPS_PREFIX + preprocessing.group] = [
             e["groups"] or e["rows"] for e in tables
         ]

@@ -8,7 +8,7 @@ applies.
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -56,7 +56,7 @@ def describe_table_with_overview(
     keep: Sequence[str] = (),
     task: str = "auto",
     least: int = DEFAULT_MIN_COUNT,
-    group: str | None = None,
+    group: str | Literal[False] | None = None,
     missing: Sequence[Any] = (),
     units: Sequence[str] = (),
     positive: str | None = None,
@@ -75,6 +75,7 @@ def describe_table_with_overview(
         least: Privacy threshold. A category or class is listed only if this many rows have it. A
             column has statistics only if this many rows differ from its most common value.
         group: Grouping column, such as the patient; `least` then counts groups, not rows.
+            None looks for an identifier of persons, and False treats rows as independent.
         missing: Codes that mean a missing value, such as -999.
         units: Unit conversions, such as "weight: 1 lb = 0.4536 kg".
         positive: The positive class in binary classification.
@@ -96,7 +97,8 @@ def describe_table_with_overview(
     )
     frame = rows.frame
     target_column = rows.frame[rows.target]
-    ties = build_split_constraints(rows)
+    if (ties := build_split_constraints(rows)) is not None:
+        ties.check_known()
     candidates = [name for name in rows.inputs if name not in rows.roles.keep]
     left_out = rows.left_out | {
         name: why for name in candidates if (why := _explain_identification_risk(frame[name]))
@@ -126,7 +128,8 @@ def describe_table_with_overview(
             ],
             "left_out": {**rows.dropped_rows, **left_out},
             "notation": vars(notation),
-            "group": rows.roles.group,
+            # A run finds an unstated group itself, so that `dataset.group=false` can decline it.
+            "group": group and rows.roles.group,
             "groups": None if ties is None else ties.count,
             "positive": positive,
             "indicators": indicators,

@@ -147,17 +147,17 @@ def _group_by_column(stats_by_file: Descriptions) -> tuple[str, dict[str, dict[s
     return target_name, columns
 
 
-def _require_consistent_setting(setting: str, machine_values: Iterable[str | None]) -> str | None:
+def _require_consistent_setting(setting: str, machine_values: Iterable[Any]) -> Any:
     """Return the one value that the machines give for a setting; None if none of them sets it.
 
     Raises:
         ValueError: Two values differ in more than letter case.
     """
-    values = {value.casefold(): value for value in machine_values if value is not None}
+    values = {str(value).casefold(): value for value in machine_values if value is not None}
     if len(values) > 1:
         raise ValueError(
             f"describe all tables with the same --{setting},"
-            f" not {format_name_list(values.values())}"
+            f" not {format_name_list(map(str, values.values()))}"
         )
     return next(iter(values.values()), None)
 
