@@ -5,7 +5,7 @@ clip: 1.0       # clipping norm of a client's update; adaptive tracks the median
 # derives it from epsilon, or uses 1.
 noise: null
 epsilon: null   # privacy budget of the whole run; set it in place of noise
-rounds: ${rounds}   # rounds that the budget covers; an extended run keeps its original number
+rounds: ${rounds}   # rounds that the budget covers; a run may be extended up to this number
 delta: 1.0e-5   # the delta of (epsilon, delta)-DP; choose it below 1 / K
 # Who adds the noise: server, or clients, which each add a part, for secure aggregation.
 place: server
@@ -17,3 +17,8 @@ answers: null
 first_clip: 0.1
 quantile: 0.5
 clip_rate: 0.2
+# A number makes the run a repeatable simulation, whose epsilon does not hold against anyone who
+# knows it; null draws a secret key.
+seed: null
+# true states that no client's data went into sets, weights and statistics of unknown origin.
+assume_public: false

@@ -8,4 +8,9 @@ noise: null
 # noise.
 epsilon: null
 delta: 1.0e-5   # the delta of (epsilon, delta)-DP; choose it below 1 / (examples of a client)
-rounds: ${rounds}   # rounds that the budget covers; an extended run keeps its original number
+rounds: ${rounds}   # rounds that the budget covers; a run may be extended up to this number
+# A number makes the run a repeatable simulation, whose epsilon does not hold against anyone who
+# knows it; null draws a secret key.
+seed: null
+# true states that no client's data went into sets, weights and statistics of unknown origin.
+assume_public: false

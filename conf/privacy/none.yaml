@@ -11,3 +11,5 @@ answers: null
 first_clip: null
 quantile: null
 clip_rate: null
+seed: null
+assume_public: false

@@ -23,12 +23,10 @@ from fedlocal.utils.run_layout import (
     ERROR,
     FAILED,
     HYDRA_RECORDS,
-    ORIGIN,
     STORED_CONF,
     SUMMARY,
     SWEEP,
 )
-from fedlocal.utils.secret_files import choose_inherited_file_mode
 
 # Files that are written before a job starts.
 STARTUP_FILES = (HYDRA_RECORDS, SWEEP, STORED_CONF, FAILED)
@@ -117,8 +115,6 @@ def _write_error_file(folder: Path, reason: str) -> None:
     """Write the error into an unfinished run's folder, to distinguish it from a killed run."""
     if not (folder / SUMMARY).exists() and not is_folder_locked(folder):
         with suppress(OSError):
-            records = folder / ORIGIN, folder / HYDRA_RECORDS / "config.yaml"
-            (folder / ERROR).touch(choose_inherited_file_mode(*records) or 0o666)
             (folder / ERROR).write_text(
                 f"{escape_control_characters(reason)}\n", encoding="utf-8", newline=""
             )
@@ -141,9 +137,6 @@ def record_failed_job(
         f"job {job_number}{f' ({varying})' if varying else ''}: {reason}"
     )
     print_notice(line)
-    (Path(sweep_folder) / FAILED).touch(
-        choose_inherited_file_mode(Path(sweep_folder) / SWEEP) or 0o666
-    )
     with (Path(sweep_folder) / FAILED).open("a", encoding="utf-8", newline="") as file:
         file.write(f"{exit_code} in {line}\n")
 

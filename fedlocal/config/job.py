@@ -84,6 +84,8 @@ class Job:
         schema: This machine's classes, columns and input scaling in a deployment; else None.
         test_groups: The group of each example of the test set; None without groups.
         has_client_hold_out: Whether any test sets of clients come from their training examples.
+        public_sets: With a secret privacy key, the evaluation sets whose scores reveal nothing
+            about the clients; else None.
     """
 
     simulation: AnySimulation
@@ -111,6 +113,7 @@ class Job:
     schema: Schema | None = None
     test_groups: NDArray[np.int64] | None = None
     has_client_hold_out: bool = True
+    public_sets: Sequence[str] | None = None
 
     @property
     def strategy_simulation(self) -> Simulation:

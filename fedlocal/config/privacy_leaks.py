@@ -1,6 +1,8 @@
 """Find private examples that preprocessing or initial weights use, for the privacy accounting."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -11,13 +13,20 @@ from fedlocal.config.checkpoint_weights import read_run_config
 from fedlocal.config.data import VALIDATION_FRACTION_KEY
 from fedlocal.config.initial_weights import locate_weights, read_checkpoint_guarantee
 from fedlocal.data.dataset import Dataset
+from fedlocal.methods.simulation import AnySimulation
 from fedlocal.migrations import read_stored
+from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
+from fedlocal.rounds.privacy import Privacy
 from fedlocal.rounds.privacy.accounting import PrivacyCost
+from fedlocal.rounds.privacy.budget import BudgetExceeded
+from fedlocal.rounds.privacy.key import has_secret_key
 from fedlocal.rounds.privacy.leakage import build_infinite_privacy_cost
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import UNPROTECTED, get_dp_guarantee, read_dp_guarantee
+from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.run_layout import CHECKSUMS, SUMMARY
+from fedlocal.utils.run_layout import CHECKSUMS, PUBLIC_TEMPLATE, SUMMARY
 from fedlocal.utils.secret_files import uses_differential_privacy
 
 BUILTIN_DATASET_PREFIX = "fedlocal.data."
@@ -42,6 +51,25 @@ def find_splits_from_private_data(dataset: Dataset, loader_path: str) -> tuple[s
     )
 
 
+def list_public_sets(
+    sim: AnySimulation, privacy: Privacy | None, set_aside: Sequence[str] | None
+) -> list[str] | None:
+    """Return the sets whose scores depend on no client's data; None without a secret key.
+
+    `set_aside` is the result of `find_splits_from_private_data`.
+    """
+    if privacy is None or not isinstance(sim, Simulation) or not has_secret_key(sim):
+        return None
+    # A client's own model has no noise.
+    if (
+        sim.has_personal
+        or has_per_client_models(sim)
+        or (set_aside is None and not privacy.assume_public)
+    ):
+        return []
+    return [name for name in ("test", "validation") if name not in (set_aside or ())]
+
+
 def find_preprocessing_privacy_costs(dataset: Dataset) -> Iterator[PrivacyCost]:
     """Yield an unbounded privacy cost if preprocessing used exact statistics of private data.
 
@@ -49,6 +77,24 @@ def find_preprocessing_privacy_costs(dataset: Dataset) -> Iterator[PrivacyCost]:
     """
     if dataset.learnt:
         yield build_infinite_privacy_cost(dataset.learnt)
+
+
+@contextmanager
+def write_draft_on_refusal(draft: str, folder: Path | None) -> Iterator[None]:
+    """Write any draft of a table's public knowledge to the folder if a budget refuses the run."""
+    try:
+        yield
+    except BudgetExceeded as error:
+        if not draft or folder is None:
+            raise
+        folder.mkdir(parents=True, exist_ok=True)
+        # The user may have begun to fill it in.
+        if not (path := folder / PUBLIC_TEMPLATE).exists():
+            write_atomically(path, draft)
+        raise BudgetExceeded(
+            f"{error}. {path} lists the columns: fill in what is publicly known about them, and"
+            " pass the file as dataset.preparation"
+        ) from None
 
 
 def find_pretraining_privacy_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
@@ -78,6 +124,8 @@ def find_pretraining_privacy_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
     remedy = "weights trained on other data have no privacy cost"
     if guarantee is None:
         yield PrivacyCost(f"the initial weights {weights}, whose origin is unknown", None, remedy)
+    elif guarantee.caveat and cfg.privacy.get("seed") is None:
+        yield PrivacyCost(f"{description}, whose noise was not secret", inf, remedy)
     else:
         yield PrivacyCost(description, guarantee.epsilon, remedy, guarantee.delta)
 

@@ -24,7 +24,6 @@ from fedlocal.config.privacy_leaks import (
     find_pretraining_privacy_costs,
     find_splits_from_private_data,
 )
-from fedlocal.config.redundancy import check_privacy_allows_redundancy
 from fedlocal.config.replaced_options import flatten_unresolved
 from fedlocal.config.run_length import choose_limits
 from fedlocal.config.runtime import instantiate_clock
@@ -95,7 +94,6 @@ def build_algorithm(
     that the run applies for a user-defined `Method`.
     """
     privacy = _instantiate_optional_group(cfg, "privacy")
-    check_privacy_allows_redundancy(cfg, privacy)
     rounds, max_steps = choose_limits(cfg, strategy)
     if max_steps and isinstance(privacy, GaussianNoise):
         # The run counts the rounds that it takes.

@@ -42,6 +42,7 @@ from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.runtime.thread_count import auto_set_thread_count
 from fedlocal.tracking import Tracking
+from fedlocal.tracking.disclosure import restrict_config
 from fedlocal.utils.atomic import remove_interrupted_writes, write_atomically
 from fedlocal.utils.busy_files import delete_file, delete_folder
 from fedlocal.utils.determinism import use_cudnn_determinism
@@ -178,7 +179,9 @@ def _run_locked_job(
     )
     is_resumed = bool(run.progress.history)
     config, name = describe_job_for_trackers(folder, metadata, sweep_name, is_resumed)
-    tracking = Tracking(job.trackers, folder, config, name, sweep_name)
+    tracking = Tracking(
+        job.trackers, folder, restrict_config(config, job.public_sets), name, sweep_name
+    )
 
     def save_result(result: Result) -> None:
         attach_scoring_record(result, scoring)

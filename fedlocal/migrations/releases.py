@@ -55,5 +55,5 @@ def describe_remedies(version: str, is_private: bool) -> str:
         " from its weights: give it as model.initial_weights, or to fedlocal.read_checkpoint"
     )
     if is_private:
-        return f"{remedies}. Give a new run another seed, and add the epsilons of both runs"
+        return f"{remedies}. For a new run, add the epsilons of both runs"
     return remedies

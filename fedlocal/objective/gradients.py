@@ -40,7 +40,8 @@ class Batch(NamedTuple):
         key: Seed of the model's random numbers, such as dropout masks, []; () if it draws none.
         shared: True if the step trains only the shared parameters, False if it trains only the
             personal parameters, []; () if it trains both.
-        drawn: Actual and expected size of a batch whose size is random, [2]; the batch consists of
+        drawn: Actual and expected size of a batch whose size is random, [2], and any second
+            key of its noise. The batch consists of
             the first entries of `indices`. () for other batches.
         known: The received and previous parameters and the label counts (`ClientContext`), for a
             loss that takes a `LossContext`; () for other losses.

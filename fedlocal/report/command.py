@@ -97,7 +97,6 @@ def main(arguments: list[str] | None = None) -> None:
     from fedlocal.report.tabular.paper_table import check_table_suffix
     from fedlocal.report.write import (
         list_outdated_comparison_notes,
-        use_owner_only_files_if_private,
         write_report,
     )
 
@@ -151,23 +150,22 @@ def main(arguments: list[str] | None = None) -> None:
             ]
         )
         table = options.table and _resolve_output_path(options.out, options.table)
-        with use_owner_only_files_if_private(report, out_dir):
-            write_report(report, out_dir, options.html, paper)
-            if table:
-                check_table_suffix(table)
-                paper.results.write(table)
-                record_requested_file(out_dir, table)
-            _print_notes([f"warning of {line}" for line in report.warnings])
-            _print_notes(list_outdated_comparison_notes(report, out_dir))
-            if options.figure is not None:
-                design = report.figure_options._replace(
-                    panels=options.panel, width=_parse_figure_width(options.width)
-                )
-                figure = _resolve_output_path(options.out, options.figure)
-                _print_notes(
-                    draw_paper_figure(report.displayed_groups, figure, options.y, options.x, design)
-                )
-                record_requested_file(out_dir, figure)
+        write_report(report, out_dir, options.html, paper)
+        if table:
+            check_table_suffix(table)
+            paper.results.write(table)
+            record_requested_file(out_dir, table)
+        _print_notes([f"warning of {line}" for line in report.warnings])
+        _print_notes(list_outdated_comparison_notes(report, out_dir))
+        if options.figure is not None:
+            design = report.figure_options._replace(
+                panels=options.panel, width=_parse_figure_width(options.width)
+            )
+            figure = _resolve_output_path(options.out, options.figure)
+            _print_notes(
+                draw_paper_figure(report.displayed_groups, figure, options.y, options.x, design)
+            )
+            record_requested_file(out_dir, figure)
     except (ValueError, OSError) as error:
         _print_notes([str(error)])
         sys.exit(2)

@@ -1,6 +1,5 @@
 """Report at the end of a sweep, in its folder and on the terminal."""
 
-import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -8,7 +7,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from hydra.experimental.callback import Callback
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 
 from fedlocal.config.search import tolerate_failed_last_grid_trial
 from fedlocal.migrations import FORMAT
@@ -16,8 +15,7 @@ from fedlocal.report.folder import check_sweep_folder
 from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.run_layout import FAILED, SUMMARY, SWEEP
-from fedlocal.utils.secret_files import SUBMITIT, protect_seed_files, uses_differential_privacy
+from fedlocal.utils.run_layout import FAILED, SUMMARY
 
 
 class SweepReport(Callback):
@@ -46,8 +44,6 @@ class SweepReport(Callback):
         SweepReport.needs_failure_list = "submitit_folder" in config.hydra.launcher
         delete_file(SweepReport.folder / FAILED)
         tolerate_failed_last_grid_trial(config.hydra.sweeper)
-        if _has_private_jobs(config):
-            _create_owner_only_sweep_files(SweepReport.folder, SweepReport.needs_failure_list)
 
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
         """Write the tables and figures of the jobs."""
@@ -57,7 +53,6 @@ class SweepReport(Callback):
         from fedlocal.report.show import show_report, show_winner_command
         from fedlocal.report.write import (
             list_outdated_comparison_notes,
-            use_owner_only_files_if_private,
             write_report,
         )
 
@@ -71,7 +66,7 @@ class SweepReport(Callback):
             show_failed_jobs(folder / FAILED)
             SweepReport.needs_failure_list = False
             show_winner_command(report)
-            with _exit_if_refused(), use_owner_only_files_if_private(report, folder):
+            with _exit_if_refused():
                 write_report(report, folder)
 
 
@@ -83,29 +78,6 @@ def _exit_if_refused() -> Iterator[None]:
     except FileRefused as error:
         print(escape_control_characters(f"fedlocal: {error}"), file=sys.stderr)
         sys.exit(2)
-
-
-def _has_private_jobs(config: DictConfig) -> bool:
-    """Return whether any job of a Hydra sweep may use differential privacy."""
-    overrides: Any = OmegaConf.to_container(config.hydra.overrides.task, resolve=False)
-    is_swept = any(re.match(r"privacy=(?!none$)", one) for one in overrides)
-    return (
-        is_swept
-        or uses_differential_privacy(config)
-        or "privacy" in (config.hydra.sweeper.get("params") or {})
-    )
-
-
-def _create_owner_only_sweep_files(folder: Path, has_submitit: bool) -> None:
-    """Create Hydra's sweep files with owner-only access, as they will hold the seeds of DP runs.
-
-    A known seed would reveal the privacy noise. This cannot wait for the first job, which may start
-    hours later. With `has_submitit`, the submitit launcher's folder is created too.
-    """
-    (folder / SUBMITIT if has_submitit else folder).mkdir(parents=True, exist_ok=True)
-    if not (folder / SWEEP).exists():
-        (folder / SWEEP).touch()
-    protect_seed_files(folder)
 
 
 def show_failed_jobs(file: Path) -> None:

@@ -1,6 +1,5 @@
 """Files of a report: tables, curves, heat map and, on request, a page."""
 
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from fedlocal.report.analysis.by_client import list_prediction_metrics, split_groups_by_test_client
@@ -17,9 +16,8 @@ from fedlocal.report.figures.sweep_plots import (
     add_client_panels,
     build_classifier_plot,
 )
-from fedlocal.report.folder import find_report_files, replace_report_files
+from fedlocal.report.folder import replace_report_files
 from fedlocal.report.report import Report
-from fedlocal.report.selection.stored_warnings import is_private_run
 from fedlocal.report.tabular.client_table import write_client_table
 from fedlocal.report.tabular.comparison import write_comparison
 from fedlocal.report.tabular.for_paper import PaperTables
@@ -35,21 +33,6 @@ from fedlocal.report.tabular.tables import (
 )
 from fedlocal.utils.escaping import escape_markdown
 from fedlocal.utils.run_layout import CURVES, SUMMARY
-from fedlocal.utils.secret_files import protect_seed_files, use_owner_only_umask
-
-
-def use_owner_only_files_if_private(
-    report: Report, output_folder: Path
-) -> AbstractContextManager[None]:
-    """Return a context in which new files are owner-only if a run uses differential privacy.
-
-    A report's files may show the seeds of such runs. Existing report files are restricted at once.
-    """
-    if not any(map(is_private_run, report.runs)):
-        return nullcontext()
-    output_folder.mkdir(parents=True, exist_ok=True)
-    protect_seed_files(output_folder, find_report_files(output_folder))
-    return use_owner_only_umask()
 
 
 def write_report(

@@ -84,7 +84,7 @@ def build_round_info(
         lr=to_run_tensor(average_learning_rates(lrs)),
         steps=to_run_tensor(steps),
         step_sums=to_run_tensor(torch.cumsum(effective_lrs, 0)[torch.from_numpy(shared_steps - 1)]),
-        seed=sim.seed,
+        seed=sim.server_seed if isinstance(sim, Simulation) else sim.seed,
         scale=scale,
         staleness=like.new_full((len(members),), get_round_staleness(sim)),
         batch_sizes=to_run_tensor(sim.widths[members]),

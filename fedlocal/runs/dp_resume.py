@@ -24,14 +24,14 @@ log = get_logger(__name__)
 
 
 def write_killed_run_marker(checkpoint_folder: Path) -> None:
-    """Write a marker file: a run of another fedlocal version was killed before any checkpoint.
+    """Write a marker file: an attempt that cannot be repeated may end before any checkpoint.
 
-    Privacy accounting must count the rounds of that run. Their only other trace is a stale lock
-    file, which is replaced when the folder is locked again, even if the resume is then refused.
+    Privacy accounting must count the rounds of that attempt, which has a secret key or another
+    version. A stale lock file is no lasting trace: the next call replaces it, even if refused.
     Nothing is written if the folder has a checkpoint.
     """
     if not has_checkpoint(checkpoint_folder):
-        checkpoint_folder.mkdir(exist_ok=True)
+        checkpoint_folder.mkdir(mode=0o700, exist_ok=True)
         (checkpoint_folder / KILLED).touch()
 
 
@@ -72,20 +72,20 @@ def bound_rounds_after_checkpoint(
 def detect_killed_run_and_warn(sim: Simulation, folder: Path) -> bool:
     """Return whether a differentially private run must account for an earlier, killed attempt.
 
-    This holds if a marker file in `folder` shows that another fedlocal version was killed before
+    This holds if a marker file in `folder` shows that such an attempt ended before
     its first checkpoint, and the privacy mechanism can restart with new noise. Every call also
     logs a warning that states what the reported epsilon assumes about earlier attempts.
     """
     if not ((folder / CHECKPOINT / KILLED).exists() and can_resume_with_new_noise(sim)):
         log.warning(
             "%s has no checkpoint, so epsilon assumes that no other version of fedlocal, and no"
-            " call with other arguments or code, has computed rounds of this run; if one has, use"
-            " another seed and add both epsilons",
+            " call with other arguments or code, has computed rounds of this run; if one has, add"
+            " both epsilons",
             folder,
         )
         return False
     log.warning(
-        "another version of fedlocal was killed in %s before its first checkpoint; epsilon assumes"
+        "an earlier call ended in %s before its first checkpoint; epsilon assumes"
         " that it had the same data, method and privacy as this call",
         folder,
     )

@@ -9,6 +9,7 @@ from typing import Any
 
 from fedlocal.migrations.trackers import migrate_wandb_row
 from fedlocal.report.runs import read_rows
+from fedlocal.tracking.disclosure import select_disclosed
 from fedlocal.tracking.wandb_history import LOGGED_ROUND
 from fedlocal.utils.run_layout import METRICS_CSV
 
@@ -20,17 +21,18 @@ FRAGMENT_HEADER_BYTES = 7
 FINAL_FRAGMENT_TYPES = (1, 4)
 
 
-def read_metrics_before_resume(folder: Path, completed_rounds: int) -> list[dict[str, Any]]:
+def read_metrics_before_resume(
+    folder: Path, completed_rounds: int, config: dict[str, Any]
+) -> list[dict[str, Any]]:
     """Return the metrics of the rounds that a run had completed before it was resumed.
 
     These are the first `completed_rounds` rows of metrics.csv in the run's `folder`, or [] if there
-    is no such file. Trackers use them to log rounds that they missed in a crash.
+    is no such file. Trackers use them to log rounds that they missed in a crash, so they have only
+    the columns that the trackers' `config` discloses.
     """
-    return (
-        read_rows(folder)[:completed_rounds]
-        if completed_rounds and (folder / METRICS_CSV).exists()
-        else []
-    )
+    if not (completed_rounds and (folder / METRICS_CSV).exists()):
+        return []
+    return [select_disclosed(row, config) for row in read_rows(folder)[:completed_rounds]]
 
 
 def read_last_tensorboard_step(folder: Path) -> int:

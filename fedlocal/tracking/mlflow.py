@@ -10,6 +10,7 @@ from tempfile import gettempdir
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
+from fedlocal.tracking.disclosure import is_restricted
 from fedlocal.tracking.earlier_rounds import read_metrics_before_resume
 from fedlocal.tracking.tracker import load_tracker_run_id, save_tracker_run_id
 from fedlocal.utils.flat_config import flatten
@@ -55,6 +56,7 @@ class MlflowTracker:
     _client: Any = field(default=None, init=False)
     _id: str = field(default="", init=False)
     _folder: Path = field(default=Path(), init=False)
+    _is_restricted: bool = field(default=False, init=False)
     _sent: int = field(default=-1, init=False)
 
     def __post_init__(self) -> None:
@@ -77,6 +79,7 @@ class MlflowTracker:
         """
         self._client = _create_mlflow_client(self.uri)
         self._folder = folder
+        self._is_restricted = is_restricted(config)
         saved_id = load_tracker_run_id(folder, "mlflow") if resumed else None
         if saved_id is None:
             self._id = self._create_run(config, self.name or name, group)
@@ -85,7 +88,7 @@ class MlflowTracker:
             self._id = saved_id
             self._client.update_run(saved_id, status="RUNNING")
             self._sent = int(self._client.get_run(saved_id).data.metrics.get("round", 0))
-        for row in read_metrics_before_resume(folder, resumed):
+        for row in read_metrics_before_resume(folder, resumed, config):
             self.log(row)
 
     def log(self, row: dict[str, Any]) -> None:
@@ -133,7 +136,8 @@ class MlflowTracker:
         tags = {key: x for key, x in summary.items() if key not in {*metrics, "config"}}
         for batch in _split_into_request_batches(tags, MAX_TAG_LENGTH):
             self._client.log_batch(self._id, tags=[RunTag(key, text) for key, text in batch])
-        for name in ARTIFACT_FILES if self.artifacts else ():
+        files = (MODEL, ADAPTER) if self._is_restricted else ARTIFACT_FILES
+        for name in files if self.artifacts else ():
             if (self._folder / name).exists():
                 self._client.log_artifact(self._id, str(self._folder / name))
 

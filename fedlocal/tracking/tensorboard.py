@@ -42,7 +42,7 @@ class TensorBoardTracker:
         if purge_step == 0:
             self._writer.add_text("config", _format_as_code_block(config))
             self._writer.file_writer.add_summary(hparams_pb(_to_hparams(config)))
-        for row in read_metrics_before_resume(folder, resumed)[max(purge_step - 1, 0) :]:
+        for row in read_metrics_before_resume(folder, resumed, config)[max(purge_step - 1, 0) :]:
             self._write_scalars(row)
 
     def log(self, row: dict[str, Any]) -> None:

@@ -6,9 +6,10 @@ from typing import Any
 
 from fedlocal.runs.callbacks import Callback, Snapshot
 from fedlocal.runs.callbacks.base import ResourceOwningCallback
+from fedlocal.tracking.disclosure import select_disclosed
+from fedlocal.tracking.stdout import StdoutTracker
 from fedlocal.tracking.tracker import Service, Tracker, delete_tracker_run_ids, save_tracker_labels
 from fedlocal.utils.run_warnings import warn
-from fedlocal.utils.secret_files import protect_seed_files, uses_differential_privacy
 
 
 class TrackerGroup(Tracker):
@@ -22,11 +23,13 @@ class TrackerGroup(Tracker):
 
     def __init__(self, services: Iterable[Service]) -> None:
         self._services = list(services)
+        self._config = dict[str, Any]()
 
     def start(
         self, folder: Path, config: dict[str, Any], name: str, group: str | None, resumed: int
     ) -> None:
         """Start all services. A run that is not resumed gets a new run id at each service."""
+        self._config = config
         if not resumed:
             delete_tracker_run_ids(folder)
         self._call_each_service(lambda one: one.start(folder, config, name, group, resumed))
@@ -34,10 +37,14 @@ class TrackerGroup(Tracker):
             save_tracker_labels(folder, name, config)
 
     def log(self, row: dict[str, Any]) -> None:
-        self._call_each_service(lambda one: one.log(row))
+        disclosed = select_disclosed(row, self._config)
+        self._call_each_service(
+            lambda one: one.log(row if isinstance(one, StdoutTracker) else disclosed)
+        )
 
     def finish(self, summary: dict[str, Any] | None) -> None:
-        self._call_each_service(lambda one: one.finish(summary))
+        disclosed = summary and select_disclosed(summary, self._config)
+        self._call_each_service(lambda one: one.finish(disclosed))
 
     def _call_each_service(self, action: Callable[[Service], None]) -> None:
         """Apply an action to each service; disable a service that raises, with a warning."""
@@ -93,7 +100,6 @@ class Tracking(Callback, ResourceOwningCallback):
 
     def on_start(self, run: Snapshot) -> None:
         self._trackers.start(*self._start_arguments, resumed=run.round)
-        self._restrict_seed_files()
 
     def on_round(self, run: Snapshot) -> None:
         self._trackers.log(run.row)
@@ -101,10 +107,3 @@ class Tracking(Callback, ResourceOwningCallback):
     def close(self) -> None:
         """Finish the trackers, to which other callbacks may have logged in their `on_end`."""
         self._trackers.finish(self.summary)
-        self._restrict_seed_files()
-
-    def _restrict_seed_files(self) -> None:
-        """In a differentially private run, make the files that contain the seed owner-only."""
-        folder, config, *_ = self._start_arguments
-        if uses_differential_privacy(config):
-            protect_seed_files(folder)

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from fedlocal.migrations.trackers import read_last_wandb_round
+from fedlocal.tracking.disclosure import is_restricted
 from fedlocal.tracking.earlier_rounds import read_metrics_before_resume, read_offline_wandb_rounds
 from fedlocal.tracking.tracker import load_tracker_run_id, save_tracker_run_id
 from fedlocal.tracking.wandb_history import LOGGED_ROUND, WandbHistoryWriter
@@ -49,6 +50,7 @@ class WandbTracker:
     title: ClassVar[str] = "W&B"
     _run: Any = field(default=None, init=False)
     _folder: Path = field(default=Path(), init=False)
+    _is_restricted: bool = field(default=False, init=False)
     _history: Any = field(default=None, init=False)
 
     def __post_init__(self) -> None:
@@ -87,6 +89,7 @@ class WandbTracker:
             # Under an agent, `init` ignores its argument `id`.
             wandb.setup(wandb.Settings(run_id=run_id))
         self._folder = folder
+        self._is_restricted = is_restricted(config)
         is_stacked = getcurrent().parent is not None
         is_only_run = not (is_stacked and has_open_wandb_runs())
         if is_only_run:
@@ -118,7 +121,7 @@ class WandbTracker:
         sent = _find_logged_rounds(self._run, folder, has_steps) if resumed else set[int]()
         self._history = WandbHistoryWriter(self._run, sent, has_steps)
         self._history.shared_run.attach()
-        for row in read_metrics_before_resume(folder, resumed):
+        for row in read_metrics_before_resume(folder, resumed, config):
             self.log(row)
 
     def log(self, row: dict[str, Any]) -> None:
@@ -137,7 +140,7 @@ class WandbTracker:
         """Upload the partition and the final model, or its adapter, as W&B artifacts."""
         import wandb
 
-        for kind, name in ARTIFACT_FILES.items():
+        for kind, name in ({"model": MODEL} if self._is_restricted else ARTIFACT_FILES).items():
             artifact = wandb.Artifact(f"{kind}-{self._run.id}", type=kind)
             # W&B reads the file in place, without a copy in the user's home.
             path = self._folder.absolute() / name

@@ -1,9 +1,12 @@
 """Random numbers as a function of (seed, purpose, client, round).
 
 There is no global generator, so batches, cohorts and quantization noise are the same in every
-runtime, for any grouping of clients, and after a resume.
+runtime, for any grouping of clients, and after a resume. A `SecretKey` takes the place of the seed
+where nobody may repeat the numbers.
 """
 
+import hashlib
+import os
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 
@@ -11,6 +14,30 @@ import numpy as np
 from numpy.typing import NDArray
 
 UINT64_MASK = (1 << 64) - 1
+_KEY_BYTES = 32
+
+
+class SecretKey(int):
+    """A seed of 256 random bits, whose text does not show it.
+
+    Every stream is seeded with a SHAKE-256 hash of the whole key, so no stream reveals another.
+    """
+
+    def __repr__(self) -> str:
+        return "<secret key>"
+
+
+def draw_secret_key() -> SecretKey:
+    """Return a new key from the operating system."""
+    return SecretKey.from_bytes(os.urandom(_KEY_BYTES))
+
+
+def hash_secret_key(key: SecretKey, count: int, *stream: int) -> NDArray[np.uint64]:
+    """Return the first `count` words of the stream that these numbers name."""
+    text = f"{int(key):x} {' '.join(map(str, map(int, stream)))}"
+    return np.frombuffer(hashlib.shake_256(text.encode()).digest(8 * count), "<u8").astype(
+        np.uint64
+    )
 
 
 class Purpose(IntEnum):
@@ -43,6 +70,7 @@ class Purpose(IntEnum):
     TRANSFORMS = 21
     COMPANION = 22
     BATCH_SEQUENCE = 23
+    SECOND_STEP_KEY = 24
 
 
 def create_generator(
@@ -61,9 +89,12 @@ def create_generator(
         skip: Number of 32-byte blocks to skip at the start of the stream. A block gives 8 uniform
             numbers in float32, or 4 in float64.
     """
+    words = [int(seed) & UINT64_MASK, client, int(purpose), round_index]
+    if isinstance(seed, SecretKey):
+        words = hash_secret_key(seed, 4, purpose, client, round_index).tolist()
     bits = np.random.Philox(
-        key=np.array([int(seed) & UINT64_MASK, client], dtype=np.uint64),
-        counter=np.array([skip, 0, int(purpose), round_index], dtype=np.uint64),
+        key=np.array(words[:2], dtype=np.uint64),
+        counter=np.array([skip, 0, *words[2:]], dtype=np.uint64),
     )
     return np.random.Generator(bits)
 
@@ -76,6 +107,9 @@ def iter_client_generators(
     The streams equal those of `create_generator`, but one object is reseeded for every client,
     which is ten times as fast. Finish using a generator before advancing the iterator.
     """
+    if isinstance(seed, SecretKey):
+        yield from (create_generator(seed, purpose, client, round_index) for client in clients)
+        return
     rng = create_generator(seed, purpose, 0, round_index)
     state = rng.bit_generator.state
     for client in clients:
@@ -92,6 +126,8 @@ def derive_client_rng_keys(
     The hash is SplitMix64. It is vectorized, so that sampling 1 % of 10,000 clients does not create
     10,000 random generators.
     """
+    if isinstance(seed, SecretKey):
+        return hash_secret_key(seed, int(clients.max(initial=0)) + 1, purpose, round_index)[clients]
     with np.errstate(over="ignore"):
         # Hash before the round is added, or client i of round t would equal i + 1 of round t - 1.
         state = _splitmix64(clients.astype(np.uint64))
@@ -112,6 +148,10 @@ def derive_step_seeds(
 
     Each value is a deterministic hash of the seed, purpose, client id, round and step index.
     """
+    if isinstance(seed, SecretKey):
+        # The last number keeps these streams apart from those of `create_generator`.
+        rows = [hash_secret_key(seed, num_steps, purpose, k, round_index, 0) for k in clients]
+        return np.array(rows, np.uint64).reshape(len(clients), num_steps).view(np.int64)
     with np.errstate(over="ignore"):
         client_keys = derive_client_rng_keys(seed, purpose, clients, round_index)[:, None]
         return _splitmix64(client_keys + np.arange(num_steps, dtype=np.uint64)).view(np.int64)

@@ -126,17 +126,22 @@ def _has_repeats(column: Column, owners: IntArray) -> bool:
     import pandas as pd
 
     name = str(column.name)
-    pairs = pd.DataFrame({"value": uppercase_text_column(column), "owner": owners}).dropna()
-    is_repeated = pairs.duplicated(keep=False)
-    if pairs["owner"].nunique() == len(pairs[~pairs.duplicated()]):
+    values = pd.factorize(uppercase_text_column(column))[0]
+    values, owners = values[values >= 0], owners[values >= 0]
+    _, pairs, counts = np.unique(
+        owners * len(column) + values, return_inverse=True, return_counts=True
+    )
+    if len(counts) == len(np.unique(owners)):
         # The column names the clients.
         return False
+    is_repeated = counts[pairs] > 1
     if _is_proper_name(name):
         # A few namesakes are not one person.
         return bool(is_repeated.mean() > 0.5)
     # Clients that number their persons alike share most values; patients who move share a few.
-    shared = pairs["value"].duplicated(keep=False).groupby(pairs["owner"]).mean().max()
-    return bool(is_repeated.any() or (_is_person_id_name(name) and 0 < shared <= 0.5))
+    is_shared = np.bincount(values)[values] > 1
+    share = (np.bincount(owners, is_shared) / np.bincount(owners).clip(1)).max()
+    return bool(is_repeated.any() or (_is_person_id_name(name) and 0 < share <= 0.5))
 
 
 def _is_proper_name(name: str) -> bool:

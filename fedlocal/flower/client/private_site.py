@@ -57,7 +57,7 @@ def read_private_table(data_path: str, limits: Limits) -> Dataset:
     """
     try:
         return read_and_preprocess_table(
-            Path(data_path).expanduser(), read_pinned_preprocessing(limits)
+            Path(data_path).expanduser(), read_pinned_preprocessing(limits), finds_groups=False
         )
     except Exception as error:
         print_exception(error)

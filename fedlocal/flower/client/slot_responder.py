@@ -33,6 +33,8 @@ from fedlocal.flower.records import (
 )
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
+from fedlocal.rounds.privacy.key import has_secret_key
+from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.run_state import Upload
 from fedlocal.rounds.simulation import find_lr_schedule_round
 from fedlocal.vectors.trees import take
@@ -47,7 +49,7 @@ class StrategyResponder(Responder):
     def respond(self, task: SiteTask) -> Response:
         content = task.message.content
         plan = task.request.delivery.plan
-        node = self._apply_restart(content)
+        node = self._get_node_of_attempt(task)
         if is_training := not (plan.scores or task.message.kind == "evaluate"):
             check_round_plan_allowed(node.sim, plan, task.limits)
         # An evaluation has the index of the next round.
@@ -62,13 +64,17 @@ class StrategyResponder(Responder):
     def save_models(self, task: SiteTask) -> None:
         content = task.message.content
         site = task.site
-        node = self._apply_restart(content)
+        node = self._get_node_of_attempt(task)
         save_final_models(node, task.store, task.request, content, site.name, Path(site.folder))
 
-    def _apply_restart(self, content: RecordDict) -> Node:
-        """Return the node, reseeded if the request belongs to a restarted private run."""
-        seed = read_restart_seed(content)
-        return self.node if seed is None else get_reseeded_node(self.node, seed)
+    def _get_node_of_attempt(self, task: SiteTask) -> Node:
+        """Return the node, reseeded after a restart, and for each run that uses its key."""
+        seed = read_restart_seed(task.message.content)
+        sim = self.node.sim
+        uses_key = has_secret_key(sim) and not isinstance(sim.account, SiteAccount)
+        if seed is None and not (uses_key and sim.objective.private is not None):
+            return self.node
+        return get_reseeded_node(self.node, task.request.run, seed)
 
 
 def _compute_response(node: Node, task: SiteTask) -> Response:

@@ -68,6 +68,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         sys.exit(commands.get(options.command, _dispatch_status_stop_or_run)(options))
     except (ValueError, OSError) as error:
         print(f"fedlocal-deploy: {escape_control_characters(str(error))}", file=sys.stderr)
+        for note in getattr(error, "__notes__", ()):
+            print(escape_control_characters(note), file=sys.stderr)
         sys.exit(1 if isinstance(error, ChildProcessError) else 2)
 
 

@@ -30,7 +30,9 @@ secure_aggregation = true
 scores = true
 least_rows = 10
 preparation = "columns.json"
-fixed_weights = true"""
+fixed_weights = true
+
+[node-config]"""
 # The sites use the CPU, because each node assumes that it has a GPU to itself.
 _SETTINGS = (
     "dataset=on_nodes dataset.columns=columns.json strategy=fedavg K=3 rounds=3 device=cpu"
@@ -177,7 +179,7 @@ def _create_demo_deployment(shell: Shell) -> None:
     for site in SITES:
         shell.run_command(f"fedlocal-deploy pin {site} {_SUPERLINK}/roster.json")
         shell.run_command(f"cp columns.json {_SUPERLINK}/{CONSTRAINTS} {site}")
-        shell.run_command(f"cat rules.toml >> {site}/node.toml")
+        shell.run_command(f"cp rules.toml {site}/node.toml")
 
 
 def _train_and_predict(shell: Shell, table_paths: Mapping[str, str]) -> None:

@@ -117,7 +117,8 @@ def _check_node(folder: Path, insecure: bool) -> list[CheckResult]:
         settings = load_node_settings(folder)
         rules = load_site_allowlist(folder)
     except ValueError as error:
-        return [CheckResult("settings", False, str(error))]
+        text = " ".join([str(error), *getattr(error, "__notes__", ())])
+        return [CheckResult("settings", False, text)]
     ca = None if insecure else folder / folders.CA_CERT
     return [
         _run_check("programs", _check_installation),
@@ -125,7 +126,7 @@ def _check_node(folder: Path, insecure: bool) -> list[CheckResult]:
         *_check_service_code_is_current(find_supernode(folder)),
         *([] if insecure else _check_node_files(folder)),
         *_check_node_settings(settings, bool(rules and rules.limits.preparation)),
-        CheckResult("rules", True, str(rules or NO_RULES)),
+        CheckResult("rules", True, str(rules)) if rules else CheckWarning("rules", True, NO_RULES),
         *([] if rules is None else _check_privacy_limits(rules, settings)),
         *_check_connection(settings.superlink, ca),
     ]

@@ -11,16 +11,18 @@ Each machine's folder also has constraints.txt with the pinned versions, and a .
 Sites with names have them in place of the numbers. `membership.py` adds and removes sites.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import tomli_w
 
 from fedlocal.flower.deploy import certificates
+from fedlocal.flower.deploy.allow.app_hash import format_default_rules
 from fedlocal.flower.deploy.constraints import CONSTRAINTS, format_pip_constraints
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     SUPERLINK_SETTINGS,
+    ConfigValue,
     NodeSettings,
     format_address,
     require_file,
@@ -38,7 +40,11 @@ SUPERLINK = "superlink"
 NODES = "nodes"
 GITIGNORE = ".gitignore"
 
-NODE_COMMENT = (
+_RULES_COMMENT = (
+    "# The site's rules. This hash accepts fedlocal's built-in methods. Add that of each further\n"
+    "# app after a review; `fedlocal-deploy hash APP` prints it.\n"
+)
+_NODE_COMMENT = (
     "# Every key of node-config reaches the app. Add `data` here for the local data (a\n"
     "# table, a .npz file, a folder of images, or a function as FILE.py:NAME), and `state` for\n"
     "# the folder in which the machine keeps the client state that must survive a restart.\n"
@@ -129,8 +135,14 @@ def _create_node_folder(folder: Path, name: str, ca: bytes, settings: NodeSettin
     _write_file(node / CA_CERT, ca)
     _write_file(node / NODE_KEY, private, secret=True)
     _write_file(folder / SUPERLINK / NODES / f"{name}.pub", public)
-    table = {"superlink": settings.superlink, "node-config": settings.node_config}
-    _write_file(node / NODE_SETTINGS, tomli_w.dumps(table) + NODE_COMMENT)
+    address = tomli_w.dumps({"superlink": settings.superlink})
+    _write_file(node / NODE_SETTINGS, f"{address}\n{format_node_sections(settings.node_config)}")
+
+
+def format_node_sections(node_config: Mapping[str, ConfigValue]) -> str:
+    """Return the sections of a new node.toml. Lines that are added at its end are node settings."""
+    config = tomli_w.dumps({"node-config": {**node_config}})
+    return f"{_RULES_COMMENT}{format_default_rules()}\n{config}{_NODE_COMMENT}"
 
 
 def renew_certificate(folder: Path, hosts: Sequence[str] | None, days: int) -> Path:

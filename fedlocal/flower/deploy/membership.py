@@ -66,7 +66,7 @@ def create_site_with_join_request(folder: Path, name: str) -> str:
     else:
         folders.create_private_folder(folder)
     write_atomically(folder / NODE_KEY, private, 0o600)
-    write_atomically(folder / NODE_SETTINGS, f"[node-config]\n{folders.NODE_COMMENT}", 0o644)
+    write_atomically(folder / NODE_SETTINGS, folders.format_node_sections({}), 0o644)
     request = {"format": FORMAT, "name": name, "key": public.decode().strip()}
     write_atomically(folder / REQUEST, json.dumps(request, indent=1) + "\n", 0o644)
     return request["key"]

@@ -98,7 +98,7 @@ def build_supernode_program(
     """Return the command that starts a SuperNode and its task launcher.
 
     The launcher starts a ClientApp process for each message. It enforces the site's rules, the
-    [allow] section of node.toml, only if that section exists at the time of this call.
+    [allow] section of node.toml, unless that accepts any app at the time of this call.
 
     Args:
         folder: The node's folder.
@@ -107,7 +107,7 @@ def build_supernode_program(
         insecure: Whether to turn off encryption and authentication.
 
     Raises:
-        ValueError: The rules are invalid.
+        ValueError: The rules are missing or invalid.
     """
     folder = folder.absolute()
     command = _build_script_command("watchdog.py", find_flower_program("flower-supernode"))

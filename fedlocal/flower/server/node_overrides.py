@@ -1,6 +1,7 @@
 """Build the overrides that the server sends to its nodes."""
 
 import json
+import re
 import shlex
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from fedlocal.utils.reading import read_json
 from fedlocal.utils.spelling import ALIAS_PATTERN
 
 PREPROCESSING_PREFIX = "dataset.preparation="
+_SERVER_OVERRIDE = re.compile(r"[+~]*(tracking|callbacks|spill)([./=]|$)")
 
 
 def resolve_override_aliases(overrides: str) -> str:
@@ -22,6 +24,13 @@ def resolve_override_aliases(overrides: str) -> str:
     original = shlex.split(overrides)
     resolved = SpellingTranslator.from_config(compose(overrides).cfg).resolve_overrides(original)
     return overrides if resolved == original else shlex.join(resolved)
+
+
+def drop_server_overrides(overrides: str) -> str:
+    """Return the overrides for sites: without those that act on the server alone."""
+    original = shlex.split(overrides)
+    kept = [one for one in original if not _SERVER_OVERRIDE.match(one)]
+    return overrides if kept == original else shlex.join(kept)
 
 
 def inline_preprocessing_file(overrides: str) -> str:

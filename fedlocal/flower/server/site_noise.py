@@ -15,7 +15,7 @@ from fedlocal.flower.noise_reports import MAX_NOISE_FACTOR, read_dp_settings_fro
 from fedlocal.flower.sites import Site
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.privacy.accounting import PrivacyCost
-from fedlocal.rounds.privacy.budget import limit_rounds_to_privacy_budget
+from fedlocal.rounds.privacy.budget import check_privacy_budget, limit_rounds_to_privacy_budget
 from fedlocal.rounds.privacy.leakage import add_privacy_costs, warn_of_privacy_costs
 from fedlocal.rounds.privacy.sites import SiteAccount, SiteNoise
 from fedlocal.rounds.simulation import Simulation
@@ -50,7 +50,11 @@ def account_for_site_dp_noise(
         # A site recognizes the statistics of its own table only by the file's name.
         advice = "there is no privacy cost if they come from the rows of other people"
         cost = PrivacyCost("the statistics in dataset.preparation", None, advice)
-        sim = add_privacy_costs(sim, [cost])
+        sim = add_privacy_costs(sim, [cost], bool(cfg.privacy.get("assume_public")))
+    try:
+        check_privacy_budget(sim, account.budget)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
     warn_of_privacy_costs(sim)
     return sim
 

@@ -17,10 +17,12 @@ class KeyedStream:
 
     Args:
         key: The seed, a scalar int64 tensor.
+        second_key: 64 further bits of a seed that must not be guessed; 0 is the same as None.
     """
 
-    def __init__(self, key: Tensor) -> None:
+    def __init__(self, key: Tensor, second_key: Tensor | None = None) -> None:
         self._key = key
+        self._second_key = second_key
         self._calls = 0
 
     def draw_bits(self, shape: Shape) -> Tensor:
@@ -32,7 +34,10 @@ class KeyedStream:
         self._calls += 1
         index = self._index_elements(shape)
         stream = mix_bits(self._key + wrap_to_int64(self._calls * GOLDEN))
-        return _shift_right_unsigned(mix_bits(stream + (index + 1) * GOLDEN), 11)
+        bits = mix_bits(stream + (index + 1) * GOLDEN)
+        if self._second_key is not None:
+            bits = torch.where(self._second_key == 0, bits, mix_bits(bits ^ self._second_key))
+        return _shift_right_unsigned(bits, 11)
 
     def uniform(self, shape: Shape, dtype: torch.dtype) -> Tensor:
         """Draw uniforms in [0, 1), [*shape], of 53 random bits in float64, 24 in other dtypes."""

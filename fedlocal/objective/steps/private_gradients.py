@@ -53,7 +53,7 @@ class PrivateGradients:
             l2: Factor of the l2 term. That term reads no example, and is added after the noise.
             is_random: Whether the model or the loss draws random numbers.
         """
-        stream = KeyedStream(batch.key)
+        stream = KeyedStream(batch.key, batch.drawn[2] if len(batch.drawn) > 2 else None)
 
         def compute_one(example: Tensor, target: Tensor, key: Tensor) -> tuple[Tensor, Tensor]:
             single = Batch(batch.indices, key=key if is_random else ())

@@ -78,7 +78,7 @@ def _concatenate_updates(
         lr=last.lr,
         steps=steps,
         step_sums=sums,
-        seed=sim.seed,
+        seed=last.seed,
         own=last.own,
         staleness=torch.from_numpy(ages + get_round_staleness(sim)).to(last.weights),
         batch_sizes=torch.from_numpy(sim.widths[members]).to(last.weights),

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache, reduce
 from importlib.metadata import version
 from math import ceil, exp, floor, isfinite, log, log10, sqrt
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 # Discretization interval of a round's privacy loss, for a noise multiplier of 1. Results are
 # upper bounds, and differ from those of a ten times finer interval in the fourth or fifth digit.
@@ -52,6 +52,8 @@ class Cohorts(ABC):
 
     num_clients: int
     participation: float
+    # Whether epsilon holds against an observer who knows the cohorts.
+    are_known: ClassVar[bool] = False
 
     @property
     @abstractmethod
@@ -201,6 +203,7 @@ class KnownCohorts(CohortsOfOneSize):
     """
 
     name: str = ""
+    are_known: ClassVar[bool] = True
 
     @property
     def relation(self) -> str:
@@ -219,7 +222,8 @@ class PrivacyCost(NamedTuple):
 
     Attributes:
         what: Short description of the released information.
-        epsilon: The cost; infinite for a release without noise, None if it is not counted.
+        epsilon: The cost; infinite for a release without noise, None if the run cannot tell
+            whether the information comes from the clients, and does not count it.
         instead: Advice on an alternative without privacy cost.
         delta: The amount that is added to the account's delta.
     """

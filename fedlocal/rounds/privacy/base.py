@@ -33,7 +33,17 @@ class PrivateMethod(NamedTuple):
 
 @dataclass(frozen=True)
 class Privacy(ABC):
-    """Base class of differential privacy mechanisms, which modify the strategy of a run."""
+    """Base class of differential privacy mechanisms, which modify the strategy of a run.
+
+    Attributes:
+        seed: A seed for the noise, which makes the run a repeatable simulation: epsilon does not
+            hold against anyone who knows it. None draws a secret key.
+        assume_public: States that no client's data went into the evaluation sets, initial weights
+            and statistics whose origin the run cannot verify, which a budget otherwise refuses.
+    """
+
+    seed: int | None = field(default=None, kw_only=True)
+    assume_public: bool = field(default=False, kw_only=True)
 
     def sampled(self, strategy: Strategy) -> Strategy:
         """Return the strategy with this mechanism's default client sampling."""
@@ -76,8 +86,11 @@ class GaussianNoise(Privacy):
         epsilon: Privacy budget of the whole run, as an alternative to `noise`.
         delta: The delta of (epsilon, delta)-DP. It should be far below 1 / K for K clients.
         rounds: Number of rounds for which the noise is calibrated to `epsilon`; None uses the
-            rounds of the run. To extend a run with unchanged noise, give its original number of
-            rounds.
+            rounds of the run. A run may be extended up to this number.
+        seed: A seed for the noise, which makes the run a repeatable simulation: epsilon does not
+            hold against anyone who knows it. None draws a secret key.
+        assume_public: States that no client's data went into the evaluation sets, initial weights
+            and statistics whose origin the run cannot verify, which a budget otherwise refuses.
     """
 
     clip: float = 1.0

@@ -1,12 +1,56 @@
-"""End a run before the round that would exceed its privacy budget."""
+"""Keep a run within its privacy budget: end it in time, or refuse it before training."""
 
 from dataclasses import replace
-from math import inf
+from math import inf, isfinite
 
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import EPSILON
-from fedlocal.rounds.privacy.sites import is_awaiting_site_noise_reports
+from fedlocal.rounds.privacy.sites import SiteAccount, is_awaiting_site_noise_reports
 from fedlocal.rounds.simulation import Simulation
+
+# Relative excess of epsilon that rounding may cause.
+_TOLERANCE = 1e-6
+
+
+class BudgetExceeded(ValueError):
+    """A run would exceed or void its privacy budget."""
+
+
+def check_privacy_budget(sim: Simulation, epsilon: float | None) -> None:
+    """Raise BudgetExceeded unless a run keeps its budget, if it has one.
+
+    Args:
+        sim: The run, with its costs outside the rounds, and shortened to a goal on epsilon.
+        epsilon: Any `privacy.epsilon`, which the rounds spend whole. A goal on epsilon leaves
+            room for finite further costs.
+    """
+    account = sim.account
+    # A site leaves this to its server, which knows the costs of all sites.
+    if account is None or account.budget is None or sim.clients.here:
+        return
+    budget = "the budget of goal.target" if epsilon is None else f"privacy.epsilon={epsilon:g}"
+    reasons = [
+        f"{cost.what}: {cost.instead}"
+        + ", which privacy.assume_public=true states" * (cost.epsilon is None)
+        for cost in account.learnt
+        if epsilon is not None or cost.epsilon is None or not isfinite(cost.epsilon)
+    ]
+    if reasons:
+        raise BudgetExceeded(
+            f"{budget} does not cover {'. Nor does it cover '.join(reasons)}. With privacy.noise"
+            " and no budget, the run trains and reports its true epsilon"
+        )
+    if epsilon is None:
+        return
+    if isinstance(account, SiteAccount):
+        is_exceeded = account.calibration is not None and account.calibration[1] < sim.rounds
+    else:
+        is_exceeded = (account.of_rounds(sim.rounds) or 0.0) > epsilon * (1 + _TOLERANCE)
+    if is_exceeded:
+        raise BudgetExceeded(
+            f"{budget} does not cover {sim.rounds} rounds, since its noise is calibrated for fewer."
+            f" A new run with privacy.rounds={sim.rounds} can be extended up to that number"
+        )
 
 
 def limit_rounds_to_privacy_budget(sim: Simulation) -> Simulation:

@@ -4,9 +4,6 @@ from abc import abstractmethod
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
-import numpy as np
-
-from fedlocal.data.clients import Clients
 from fedlocal.rounds.privacy.accounting import (
     Cohorts,
     FixedSizeCohorts,
@@ -70,7 +67,6 @@ class NoisySum(GaussianNoise):
 
     def check(self, sim: "Simulation") -> None:
         check_no_unaccounted_leaks(sim)
-        _warn_of_copied_examples(sim.clients)
         assert sim.account is not None
         expected = sim.account.cohorts.expected
         if sim.account.noise > expected:
@@ -100,8 +96,11 @@ class ClientPrivacy(NoisySum):
         epsilon: Privacy budget of the whole run, as an alternative to `noise`.
         delta: The delta of (epsilon, delta)-DP. It should be far below 1 / number of clients.
         rounds: Number of rounds for which the noise is calibrated to `epsilon`; None uses the
-            rounds of the run. To extend a run with unchanged noise, give its original number of
-            rounds.
+            rounds of the run. A run may be extended up to this number.
+        seed: A seed for the noise, which makes the run a repeatable simulation: epsilon does not
+            hold against anyone who knows it. None draws a secret key.
+        assume_public: States that no client's data went into the evaluation sets, initial weights
+            and statistics whose origin the run cannot verify, which a budget otherwise refuses.
         place: Who adds the noise: the "server", which sees each client's update, or the "clients"
             in equal parts, so that secure aggregation can hide the individual updates.
         answers: With place="clients", the number of clients whose noise together is sufficient. A
@@ -186,18 +185,4 @@ class ClientPrivacy(NoisySum):
         min_replies = round(expected) if self.answers is None else self.answers
         return MeanOfNoisyChanges(
             clip=self.clip, noise=noise, expected=expected, num_clients=count, least=min_replies
-        )
-
-
-def _warn_of_copied_examples(clients: Clients) -> None:
-    """Warn if several clients hold one example, since epsilon bounds one client's updates only."""
-    distinct = np.count_nonzero(clients.held_mask)
-    if clients.sizes.sum() == distinct:
-        return
-    # An example that occurs twice within one client is covered.
-    if sum(len(np.unique(clients.examples(k))) for k in range(len(clients))) > distinct:
-        log.warning(
-            "epsilon does not cover copied data: it bounds what one client's updates reveal, but"
-            " other clients train on copies of that client's examples; use a partition without"
-            " copies"
         )

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
@@ -58,6 +58,7 @@ class LocalBatches(Cohorts):
     rates: FloatArray
     taken: ReleaseCounter
     expected_clients: float
+    are_known: ClassVar[bool] = True
 
     def __eq__(self, other: object) -> bool:
         """Override `Cohorts.__eq__`, under which runs with equally many clients are equal."""
@@ -129,7 +130,7 @@ def build_dp_sgd_accounting_inputs(sim: "Simulation") -> LocalBatches:
     server = np.arange(len(everyone), len(sizes))
     # The closure must not capture `sim`, which cached accounts would keep in memory.
     participation = sim.participation
-    seed = sim.private_seed
+    seed = sim.draw_seed
     rates = np.minimum(1.0, (sim.batch_size or sizes.max()) / sizes)
     epochs = np.append(sim.epochs, 1 / rates[server])
     are_cohorts_known = (
@@ -180,8 +181,11 @@ class ExamplePrivacy(GaussianNoise):
         delta: The delta of (epsilon, delta)-DP. It should be far below 1 / number of a client's
             examples.
         rounds: Number of rounds for which the noise is calibrated to `epsilon`; None uses the
-            rounds of the run. To extend a run with unchanged noise, give its original number of
-            rounds.
+            rounds of the run. A run may be extended up to this number.
+        seed: A seed for the noise, which makes the run a repeatable simulation: epsilon does not
+            hold against anyone who knows it. None draws a secret key.
+        assume_public: States that no client's data went into the evaluation sets, initial weights
+            and statistics whose origin the run cannot verify, which a budget otherwise refuses.
     """
 
     def method(
@@ -210,7 +214,7 @@ class ExamplePrivacy(GaussianNoise):
             "noise_added_by": "clients, in each local step",
             "released": f"all messages of every client, and {RELEASE_DESCRIPTION}",
         }
-        # A subclass that changes the mechanism keeps its noise from the seed.
+        # A subclass that changes the mechanism draws its noise from the key of its node.
         if sim.clients.here is not None and type(self).applied is ExamplePrivacy.applied:
             account = _create_site_accountant(self, sim, facts)
         else:
@@ -235,15 +239,14 @@ def _create_site_accountant(
     `report_entries` are additional entries of the privacy report.
 
     Raises:
-        ValueError: The server also trains on private examples, which its noise cannot protect
-            because every site knows the seed.
+        ValueError: The server also trains on private examples, which this account does not
+            cover.
     """
     batches = build_dp_sgd_accounting_inputs(sim)
     noise = 1.0 if privacy.noise is None else privacy.noise
     if len(batches.rates) > len(sim.clients):
         raise ValueError(
-            "every site knows the seed, so noise cannot protect the server's examples; give"
-            " mixing.public=true"
+            "the account of the sites does not cover the server's examples; give mixing.public=true"
         )
     rounds = privacy.rounds or sim.rounds
     rounds = min(rounds, sim.strategy.rounds or rounds)

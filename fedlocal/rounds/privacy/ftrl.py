@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
@@ -40,6 +40,8 @@ class EpochsOfCohorts(CohortsOfOneSize):
 
     epoch: int = 1
     other: str = ""
+
+    are_known: ClassVar[bool] = True
 
     @property
     def relation(self) -> str:
@@ -96,8 +98,11 @@ class TreePrivacy(NoisySum):
         epsilon: Privacy budget of the whole run, as an alternative to `noise`.
         delta: The delta of (epsilon, delta)-DP. It should be far below 1 / number of clients.
         rounds: Number of rounds for which the noise is calibrated to `epsilon`; None uses the
-            rounds of the run. To extend a run with unchanged noise, give its original number of
-            rounds.
+            rounds of the run. A run may be extended up to this number.
+        seed: A seed for the noise, which makes the run a repeatable simulation: epsilon does not
+            hold against anyone who knows it. None draws a secret key.
+        assume_public: States that no client's data went into the evaluation sets, initial weights
+            and statistics whose origin the run cannot verify, which a budget otherwise refuses.
     """
 
     def sampled(self, strategy: Strategy) -> Strategy:

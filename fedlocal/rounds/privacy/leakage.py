@@ -10,8 +10,10 @@ from dataclasses import replace
 from math import inf
 from typing import TYPE_CHECKING
 
+import numpy as np
 from torch import nn
 
+from fedlocal.data.clients import Clients
 from fedlocal.data.loaders.flamby_heart import FITTED_STATISTICS as OF_HOSPITALS
 from fedlocal.data.loaders.vision.scaling import FITTED_STATISTICS as OF_IMAGES
 from fedlocal.rounds.privacy.accounting import PrivacyCost
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
+# Key in the privacy report.
+_ASSUMED_PUBLIC = "assumed_public"
 # How to avoid the statistics that `dataset.preparation` does not replace.
 _REMEDIES = {
     OF_IMAGES: "dataset.normalize=unit and public constants have no privacy cost",
@@ -59,13 +63,24 @@ def list_preprocessing_privacy_costs(sim: "Simulation") -> Iterator[PrivacyCost]
         )
 
 
+def list_copy_privacy_costs(clients: Clients) -> Iterator[PrivacyCost]:
+    """Yield a privacy cost if several clients hold one example: the account bounds one of them."""
+    distinct = np.count_nonzero(clients.held_mask)
+    if clients.sizes.sum() == distinct:
+        return
+    # An example that occurs twice within one client is covered.
+    if sum(len(np.unique(clients.examples(k))) for k in range(len(clients))) > distinct:
+        remedy = "a partition and a method without copies, and redundancy=0, have no privacy cost"
+        yield PrivacyCost("the copies of a client's examples at other clients", inf, remedy)
+
+
 def list_tuning_privacy_costs(
     sim: "Simulation", sets_from_client_data: Sequence[str] | None
 ) -> Iterator[PrivacyCost]:
     """Yield a privacy cost for each decision that may depend on metrics of the clients' data.
 
     The decisions are when to stop, which round to keep as the best, and how many local steps to
-    take. These costs have no epsilon; they only appear in warnings and in the privacy report.
+    take. They use no noise, so their cost on the clients' examples is infinite.
 
     Args:
         sim: The run.
@@ -89,7 +104,7 @@ def list_tuning_privacy_costs(
             remedy = "examples that no client holds have no privacy cost, such as dataset.test=FILE"
             yield PrivacyCost(
                 f"the choice of a round by {key}={column}, on {examples} of the clients",
-                None,
+                inf,
                 remedy,
             )
 
@@ -107,11 +122,20 @@ def _list_step_rule_privacy_costs(period: Period) -> Iterator[PrivacyCost]:
         yield PrivacyCost(f"the metrics that period={type(period).__name__} reads", None, remedy)
 
 
-def add_privacy_costs(sim: "Simulation", costs: Iterable[PrivacyCost]) -> "Simulation":
-    """Return the run with these privacy costs added to its accounting."""
-    if sim.account is None:
+def add_privacy_costs(
+    sim: "Simulation", costs: Iterable[PrivacyCost], assumes_public: bool
+) -> "Simulation":
+    """Return the run with these costs in its account; `assumes_public` drops the unverified."""
+    if (account := sim.account) is None:
         return sim
-    return replace(sim, account=replace(sim.account, learnt=(*sim.account.learnt, *costs)))
+    learnt, assumed = [*account.learnt], [*account.facts.get(_ASSUMED_PUBLIC, ())]
+    for cost in costs:
+        if assumes_public and cost.epsilon is None:
+            assumed.append(cost.what)
+        else:
+            learnt.append(cost)
+    facts = {**account.facts, _ASSUMED_PUBLIC: assumed} if assumed else account.facts
+    return replace(sim, account=replace(account, learnt=(*learnt,), facts=facts))
 
 
 def warn_of_privacy_costs(sim: "Simulation") -> None:
@@ -124,8 +148,7 @@ def warn_of_privacy_costs(sim: "Simulation") -> None:
             log.warning("epsilon does not count %s; %s", cost.what, cost.instead)
         else:
             log.warning(
-                "epsilon is %.3g, and %.3g for the rounds alone: it counts %s, learned from the"
-                " clients' examples; %s",
+                "epsilon is %.3g, and %.3g for the rounds alone: it counts %s; %s",
                 account.epsilon(sim.rounds),
                 account.of_rounds(sim.rounds),
                 cost.what,

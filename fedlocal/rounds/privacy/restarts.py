@@ -144,7 +144,7 @@ def apply_privacy_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simu
 def _derive_restart_seed(seed: int, restarts: Sequence[Restart]) -> int:
     """Hash a private run's seed and its list of restarts to a new seed for the resumed run.
 
-    Each restart thus draws new privacy noise. The result is as secret as `seed`.
+    Each restart thus draws new cohorts, and new noise even with a stated `privacy.seed`.
     """
     text = repr((int(seed), [tuple(each) for each in restarts]))
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8]) >> 1
@@ -157,7 +157,7 @@ def _set_restart_seed(sim: Simulation, seed: int, first_round: int) -> Simulatio
     """
     strategy = sim.strategy
     if isinstance(strategy.mixing, PrivateMean):
-        strategy = replace(strategy, mixing=replace(strategy.mixing, restart=(seed, first_round)))
+        strategy = replace(strategy, mixing=replace(strategy.mixing, first_round=first_round))
     return replace(sim, strategy=strategy, restart_seed=seed)
 
 
@@ -202,7 +202,7 @@ def _find_last_allowed_round(
     """
     if original_account.budget is None or max_rounds <= completed_rounds:
         return max_rounds
-    # A run that was made longer exceeds its budget by the user's choice.
+    # The planned rounds may exceed it by rounding.
     budget = max(original_account.budget, original_account.of_rounds(max_rounds) or 0.0)
     further = range(completed_rounds + 1, max_rounds + 1)
     return completed_rounds + bisect_left(

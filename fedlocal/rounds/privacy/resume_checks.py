@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING
 
 from fedlocal.rounds.population import InProcessPopulation
+from fedlocal.vectors.rng import SecretKey
 
 if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
@@ -31,33 +32,33 @@ def runs_on_flower_nodes(sim: "Simulation") -> bool:
     return not isinstance(sim.population, InProcessPopulation)
 
 
-def find_dp_resume_obstacle(
-    sim: "Simulation", old_version: str, new_version: str, can_redraw_noise: bool = False
+def find_restart_cause(
+    sim: "Simulation", old_version: str, new_version: str, has_checkpoint: bool
 ) -> str:
-    """Return why a private run cannot resume from a checkpoint; "" if it can.
+    """Return why a resumed private run may not repeat its interrupted round exactly; else "".
 
-    The round after the checkpoint may be repeated. It must give the same result, or be restarted
-    with new noise (`restarts.py`).
+    Such a run must be restarted with new noise (`restarts.py`).
 
     Args:
         sim: The run.
         old_version: Version of fedlocal that began the run.
         new_version: Version that resumes the run.
-        can_redraw_noise: Whether the privacy mechanism can be restarted.
+        has_checkpoint: Whether the interrupted attempt has left a checkpoint, and so its key.
     """
-    if sim.account is None or can_redraw_noise:
-        return ""
     if old_version != new_version:
-        why = (
+        return (
             f"fedlocal {new_version} may compute it differently from {old_version}, which started"
             " the run"
         )
-    elif runs_on_flower_nodes(sim):
-        why = "other nodes may answer"
-    else:
-        return ""
+    if runs_on_flower_nodes(sim):
+        return "other nodes may answer"
+    is_key_lost = isinstance(sim.privacy_key, SecretKey) and not has_checkpoint
+    return "no checkpoint has kept its key" if is_key_lost else ""
+
+
+def describe_refused_restart(cause: str) -> str:
+    """Return why a custom mechanism cannot resume, given the result of `find_restart_cause`."""
     return (
-        f"a run with privacy repeats the round that was interrupted, and {why}; the noise of a"
-        " custom mechanism cannot be redrawn, so the difference of both results would reveal the"
-        " clients' data without noise; run again in another folder, with another seed"
+        f"a run with privacy repeats the round that was interrupted, and {cause}; the account of a"
+        " custom mechanism cannot count that round twice; run again in another folder"
     )

@@ -50,14 +50,14 @@ class Journal:
         self._num_rounds = 0
         self._columns = list[str]()
 
-    def append_rounds(self, folder: Path, progress: Progress, mode: int | None) -> JournalEnd:
-        """Store the rounds that the journal lacks, in a file with the permissions `mode`."""
+    def append_rounds(self, folder: Path, progress: Progress) -> JournalEnd:
+        """Store the rounds that the journal lacks."""
         columns = [*progress.history[0]] if progress.history else []
         end = self._end
         if end is None or columns != self._columns or not _locate(folder, end.number).exists():
             number = max(_list_numbers(folder), default=0) + 1
             line = _encode_entry(progress, 0)
-            write_atomically(_locate(folder, number), line, mode)
+            write_atomically(_locate(folder, number), line)
             end = JournalEnd(number, len(line), zlib.crc32(line))
         else:
             line = _encode_entry(progress, self._num_rounds)

@@ -111,7 +111,7 @@ def explain_resume_refusal(
         return (
             f"holds a private run of other code: {join_differences(changes)}. Repeating a round"
             " with the same noise would reveal the clients' data; undo the change, or run again"
-            " in another folder with another seed"
+            " in another folder"
         )
     return ""
 

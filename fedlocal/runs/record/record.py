@@ -11,7 +11,6 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import digest_json
 from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import RECORD
-from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 # Key of a layer's class among its settings.
 CLASS_KEY = "class"
@@ -59,7 +58,7 @@ def save_record(folder: Path, record: RunRecord) -> None:
     """Write a run's record to a folder as JSON; owner-only if the run is differentially private."""
     content = {"format": FORMAT} | vars(record)
     text = json.dumps(content | {_CHECKSUM: digest_json(content)[:16]}, indent=1)
-    write_atomically(folder / RECORD, text + "\n", OWNER_ONLY_MODE if record.is_private else None)
+    write_atomically(folder / RECORD, text + "\n")
 
 
 def load_record(folder: Path) -> RunRecord | None:

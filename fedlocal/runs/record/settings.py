@@ -95,7 +95,7 @@ def _get_strategy_local_settings(sim: Simulation) -> dict[str, Any]:
         "clip_norm": objective.clip_norm,
         "accumulate": objective.accumulate,
         "privacy": objective.private,
-    }
+    } | ({"privacy.seed": sim.privacy_key} if type(sim.privacy_key) is int else {})
 
 
 def _get_method_local_settings(sim: MethodSimulation) -> dict[str, Any]:

@@ -12,15 +12,17 @@ from safetensors import safe_open
 from fedlocal.utils.reading import wrap_parse_errors
 
 METADATA_KEYS = ("fedlocal_epsilon", "fedlocal_delta")
+_CAVEAT_KEY = "fedlocal_caveat"
 # Key in the privacy report of the best round, whose choice depends on the later rounds too.
 EPSILON_OF_RUN = "epsilon_of_run"
 
 
 class Guarantee(NamedTuple):
-    """The (epsilon, delta) differential privacy guarantee of a model."""
+    """The (epsilon, delta) differential privacy guarantee of a model, and whom it omits."""
 
     epsilon: float
     delta: float
+    caveat: str = ""
 
 
 # No privacy. This also applies to personalized models: accounting covers only what clients send.
@@ -33,7 +35,9 @@ def get_dp_guarantee(privacy_report: Mapping[str, Any]) -> Guarantee | None:
         return None
     epsilon = privacy_report.get(EPSILON_OF_RUN, privacy_report.get("epsilon"))
     return Guarantee(
-        inf if epsilon is None else float(epsilon), float(privacy_report.get("delta", 0.0))
+        inf if epsilon is None else float(epsilon),
+        float(privacy_report.get("delta", 0.0)),
+        str(privacy_report.get("caveat", "")),
     )
 
 
@@ -51,7 +55,8 @@ def write_dp_guarantee(model_file: Path, guarantee: Guarantee | None) -> None:
         tensors = json.loads(source.read(header_length))
         # Transformers refuses metadata without a format.
         metadata = {"format": "pt"} | tensors.pop("__metadata__", {})
-        metadata |= zip(METADATA_KEYS, map(str, guarantee), strict=True)
+        metadata |= zip(METADATA_KEYS, map(str, guarantee[:2]), strict=True)
+        metadata |= {_CAVEAT_KEY: guarantee.caveat} if guarantee.caveat else {}
         header = json.dumps({"__metadata__": dict(sorted(metadata.items()))} | tensors).encode()
         header += b" " * (-len(header) % 8)
         file.write(len(header).to_bytes(8, "little") + header)
@@ -74,7 +79,7 @@ def read_dp_guarantee(path: Path) -> Guarantee | None:
         metadata = file.metadata() or {}
         if metadata.keys().isdisjoint(METADATA_KEYS):
             return None
-        guarantee = Guarantee(*(float(metadata[key]) for key in METADATA_KEYS))
-        if not all(value >= 0 for value in guarantee):
-            raise ValueError(f"both must be at least 0, got {tuple(guarantee)}")
-        return guarantee
+        epsilon, delta = (float(metadata[key]) for key in METADATA_KEYS)
+        if not (epsilon >= 0 and delta >= 0):
+            raise ValueError(f"both must be at least 0, got {epsilon, delta}")
+        return Guarantee(epsilon, delta, metadata.get(_CAVEAT_KEY, ""))

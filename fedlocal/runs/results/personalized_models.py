@@ -30,6 +30,7 @@ from fedlocal.slots.period import ConstantPeriod
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.run_warnings import warn
+from fedlocal.vectors.rng import SecretKey, draw_secret_key
 from fedlocal.vectors.trees import ParamSpec, Tree, is_present, load_flat_vector, take
 
 # Number of finished rounds, and of local steps.
@@ -45,6 +46,9 @@ def drop_unneeded_datasets(sim: Simulation) -> Simulation:
     clients' personalized models are computed by training on their examples.
     """
     sim = derive_single_process_run(sim)
+    if isinstance(sim.privacy_key, SecretKey):
+        # A result may be pickled and published.
+        sim = replace(sim, privacy_key=draw_secret_key())
     if sim.adaptation is not None or isinstance(sim.strategy.companion, LearnsOnReceipt):
         return sim
     first_example = Examples(sim.objective.x[:1].clone(), sim.objective.y[:1].clone())

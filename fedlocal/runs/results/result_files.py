@@ -33,7 +33,6 @@ from fedlocal.utils.run_layout import (
     insert_before_extension,
 )
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.secret_files import OWNER_ONLY_MODE, choose_inherited_file_mode
 
 log = get_logger(__name__)
 
@@ -81,16 +80,14 @@ def write_checksums_and_summary(folder: Path, summary: Mapping[str, Any]) -> Non
     """Write the checksums of a run's files, then the summary file that marks the run finished."""
     text = _format_summary(summary)
     write_checksums(folder, {SUMMARY: text.encode()})
-    write_atomically(folder / SUMMARY, text, OWNER_ONLY_MODE if summary.get("privacy") else None)
+    write_atomically(folder / SUMMARY, text)
 
 
 def replace_summary(folder: Path, summary: Mapping[str, Any]) -> None:
     """Overwrite a finished run's summary file and update the checksums, in a crash-safe order."""
     # Reports accept a folder without checksums, but not one with outdated checksums.
     delete_file(folder / CHECKSUMS)
-    write_atomically(
-        folder / SUMMARY, _format_summary(summary), choose_inherited_file_mode(folder / SUMMARY)
-    )
+    write_atomically(folder / SUMMARY, _format_summary(summary))
     write_checksums(folder, {})
 
 

@@ -16,7 +16,7 @@ from fedlocal.slots.guarantees import Guarantee, Round, Updates
 from fedlocal.slots.mixing.screening import Screening
 from fedlocal.slots.reads_sums import ReadsClippedSum
 from fedlocal.vectors.lengths import l2_norm
-from fedlocal.vectors.rng import Purpose, create_generator
+from fedlocal.vectors.rng import Purpose, SecretKey, create_generator
 from fedlocal.vectors.running_sums import Rows, RunningSums
 from fedlocal.vectors.trees import Tree
 
@@ -41,15 +41,14 @@ class PrivateMean(Screening, ReadsClippedSum):
         expected: Expected number of clients in a round.
         num_clients: Number of clients of the run.
         weights: Leave at "uniform": the private mean gives every client the same weight.
-        restart: Seed of the noise and the first round that uses it, if a different version of
-            fedlocal has resumed the run.
+        first_round: Index of the round at which the run last restarted with new noise.
     """
 
     clip: float = 1.0
     noise: float = 1.0
     expected: float = 1.0
     num_clients: int = 1
-    restart: tuple[int, int] | None = field(default=None, kw_only=True, repr=False)
+    first_round: int = field(default=0, kw_only=True, repr=False)
     moves_alone: ClassVar[bool] = True
 
     @property
@@ -75,14 +74,17 @@ class PrivateMean(Screening, ReadsClippedSum):
         return draw_standard_normal(changes, info.seed, UPDATE_STREAM, info.round_index)
 
     def screen(self, state: Tree, updates: Updates, info: Round) -> tuple[Updates, Tree]:
-        if self.restart is not None:
-            seed, first = self.restart
-            info = info._replace(seed=seed, round_index=info.round_index - first)
+        info = info._replace(round_index=info.round_index - self.first_round)
         released, state = self.rule(state, updates.changes, info)
         return Updates(released.unsqueeze(0)), state
 
     def screen_info(self, info: Round) -> Round:
+        # No other component needs the key.
+        is_secret = isinstance(info.seed, SecretKey)
         return info._replace(
+            seed=int(create_generator(info.seed, Purpose.MIXING).integers(1 << 63))
+            if is_secret
+            else info.seed,
             read=info.read[:1],
             weights=torch.ones_like(info.weights[:1]),
             fraction=self.expected / self.num_clients,
@@ -112,7 +114,7 @@ class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
         quantile: gamma, the target fraction of updates that are not clipped.
         rate: eta_C, the learning rate of the clipping norm.
         weights: Leave at "uniform": the private mean gives every client the same weight.
-        restart: Seed and first round of the noise in a resumed run, as in `PrivateMean`.
+        first_round: As in `PrivateMean`.
     """
 
     clip: float = 0.1
@@ -164,7 +166,7 @@ class MeanOfNoisyChanges(PrivateMean, ReadsClippedSum):
         num_clients: Number of clients of the run.
         least: Number of clients whose combined noise has the standard deviation z C.
         weights: Leave at "uniform": the private mean gives every client the same weight.
-        restart: Seed and first round of the noise in a resumed run, as in `PrivateMean`.
+        first_round: As in `PrivateMean`.
     """
 
     least: int = 1
@@ -198,7 +200,7 @@ class TreeMean(PrivateMean, ReadsClippedSum):
         num_clients: Number of clients of the run.
         epoch: Number of rounds in which each client takes part at most once.
         weights: Leave at "uniform": the private mean gives every client the same weight.
-        restart: Seed and first round of the noise in a resumed run, as in `PrivateMean`.
+        first_round: As in `PrivateMean`.
     """
 
     epoch: int = 1

@@ -28,6 +28,7 @@ from fedlocal.flower.deploy.processes import (
 from fedlocal.flower.isolation import find_free_port
 from tests.support.deploy import runs
 from tests.support.deploy.logs import latest_log, pause, start_logged, whole_log
+from tests.support.deploy.rules import ANY_APP, set_rules
 
 # A busy machine of two cores takes some 20 s, and a node that was killed is let in after 60 s.
 PATIENCE_SECONDS = 150.0
@@ -98,6 +99,8 @@ class LocalDeployment:
         number = len(self._node_configs)
         if not (self.folder / folders.CA_CERT).exists():
             folders.create_deployment(self.folder, [_HOST], number, port=8000, days=30)
+            for node in self._node_folders:
+                set_rules(node, ANY_APP)
         if self._state.exists():
             self.expire_node()
         # When this process ends, its end of the pipe is closed, and the watchdog cleans up,

@@ -157,7 +157,7 @@ def _require_consistent_setting(setting: str, machine_values: Iterable[Any]) -> 
     if len(values) > 1:
         raise ValueError(
             f"describe all tables with the same --{setting},"
-            f" not {format_name_list(map(str, values.values()))}"
+            f" not {format_name_list([*map(str, values.values())])}"
         )
     return next(iter(values.values()), None)
 

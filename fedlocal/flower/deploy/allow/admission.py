@@ -1,5 +1,6 @@
 """Decide whether a task may run under a site's rules. Nothing of the app is written or imported."""
 
+import json
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -52,8 +53,12 @@ def check_task_allowed(task: Task, rules: SiteAllowlist) -> None:
     if task.kind != CLIENT_TASK:
         raise NotAllowed("apps", f"only ClientApps may run, and this task is a {task.kind}")
     if task.bundle.hash not in rules.apps:
-        advice = "the site can review it, and add the output of `fedlocal-deploy hash` to its rules"
-        raise NotAllowed("apps", f"the app {task.bundle.hash} is not listed; {advice}")
+        raise NotAllowed(
+            "apps",
+            f"the app {task.bundle.hash} is not listed. The site can review it, check its hash with"
+            " `fedlocal-deploy hash`, and then put this line under [allow] in its node.toml:"
+            f" apps = {json.dumps([*sorted(rules.apps), task.bundle.hash])}",
+        )
     _check_app_enforces_limits(task.bundle, rules.limits)
     _check_run_config(task, rules)
     settings = parse_literal_overrides(task.overrides or "")

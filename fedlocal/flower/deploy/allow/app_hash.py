@@ -1,5 +1,6 @@
 """Compute the hash by which a site allows an app."""
 
+from functools import cache
 from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -18,6 +19,12 @@ def compute_app_hash(app_folder: Path | None) -> str:
         ValueError: It is too large, or not a valid Flower app.
     """
     return sha256(build_bundle(app_folder)).hexdigest()
+
+
+@cache
+def format_default_rules() -> str:
+    """Return the section of a node.toml that accepts the built-in app, and no other."""
+    return f'[allow]\napps = ["{compute_app_hash(None)}"]\n'
 
 
 def build_bundle(app_folder: Path | None) -> bytes:

@@ -31,7 +31,6 @@ def log_admission_decision(node_folder: Path, task: Task, refusal_reason: str | 
         "refusal": refusal_reason,
     }
     line = json.dumps({"time": datetime.now(UTC).isoformat(timespec="seconds")} | entry).encode()
-    # The overrides of a private run hold its secret seed.
     descriptor = os.open(node_folder / AUDIT_LOG, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
     with open(descriptor, "a+b") as log:
         size = log.tell()

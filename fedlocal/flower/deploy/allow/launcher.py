@@ -1,7 +1,7 @@
 """The launcher, which replaces `flower-superexec` at every node.
 
 It forks a process for each task, so it never imports an app itself, and imports Flower only once.
-At a node with rules, that process checks the task and replies. At a node without rules, it runs
+At a node with rules, that process checks the task and replies. At one that accepts any app, it runs
 Flower's own program for the task. The watchdog starts the launcher, and each of the two exits when
 the other one has.
 
@@ -69,7 +69,7 @@ def serve_allowed_tasks(node_folder: Path, address: str, parent_pid: int) -> Non
 def serve_tasks_without_allowlist(address: str, parent_pid: int) -> None:
     """Poll a SuperNode for tasks, and run each unchecked with Flower's standard executable.
 
-    This serves a node whose node.toml has no section [allow]. Agents run concurrently, since one
+    This serves a node whose node.toml has `apps = "any"`. Agents run concurrently, since one
     may wait for another. A ClientApp waits for the previous one, which stores the node's state
     only after it has replied.
 

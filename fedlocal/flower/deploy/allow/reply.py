@@ -93,7 +93,7 @@ def _decide_admission(node_folder: Path, task: Task) -> SiteAllowlist | NotAllow
     """
     try:
         if (rules := load_site_allowlist(node_folder)) is None:
-            return NotAllowed("", "the rules were removed, and the node has not been restarted")
+            return NotAllowed("", "the rules were lifted, and the node has not been restarted")
         check_task_allowed(task, rules)
     except NotAllowed as refused:
         return refused

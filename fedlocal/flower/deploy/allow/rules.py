@@ -9,6 +9,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
+from fedlocal.flower.deploy.allow.app_hash import format_default_rules
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, ConfigValue
 from fedlocal.flower.limits.settings import KEYS as LIMIT_KEYS
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits, parse_privacy_limits
@@ -22,7 +23,9 @@ KEYS = ("apps", "secure_aggregation", "scores", "settings", *LIMIT_KEYS)
 _SETTING = re.compile(
     r"(?!(hydra|per_strategy)\b)[A-Za-z][\w-]*(\.[A-Za-z0-9][\w-]*)*((\._target_)?=.+)?"
 )
-NO_RULES = "none, so any app may run"
+# The value of `apps` with which a site accepts any code, and so has no rules.
+ANY_APP = "any"
+NO_RULES = f'apps = "{ANY_APP}", so the coordinator may run any code here'
 
 
 @dataclass(frozen=True)
@@ -64,26 +67,39 @@ class NotAllowed(Exception):
 def load_site_allowlist(node_folder: Path) -> SiteAllowlist | None:
     """Read a site's allowlist of apps and settings from the section [allow] of its node.toml.
 
-    Returns None if there is no such section, in which case the node runs any app.
+    Returns None if the site accepts any app.
 
     Raises:
-        ValueError: The rules are invalid, or seem to be in another part of the file.
+        ValueError: The rules are missing or invalid, or seem to be in another part of the file.
     """
     file = node_folder / NODE_SETTINGS
     table = read_toml(file) if file.exists() else {}
     section = table.pop(SECTION, None)
+    accepts_any = isinstance(section, dict) and section.get("apps") == ANY_APP
     try:
         for key in _find_misplaced_rules(table):
             text = f"{key} has no effect as a rule; rules belong in a section named [{SECTION}]"
             # Without rules, every plain value of [node-config] may be a setting of a user's app.
             value = flatten(table).get(key)
             is_node_setting = key.startswith("node-config.") and isinstance(value, ConfigValue)
-            if section or not is_node_setting:
+            if (section and not accepts_any) or not is_node_setting:
                 raise ValueError(text)
             print(escape_control_characters(f"{file}: {text}"), file=sys.stderr)
-        return None if section is None else _parse_rules(section, node_folder)
+        if accepts_any and (others := section.keys() - {"apps"}):
+            raise ValueError(
+                f'apps = "{ANY_APP}" accepts code that can ignore {min(others)}; list hashes'
+            )
+        if section is not None:
+            return None if accepts_any else _parse_rules(section, node_folder)
     except ValueError as error:
         raise ValueError(f"{file}: {error}") from None
+    refusal = ValueError(
+        f"{file} has no rules, and a site runs only code that its owner has accepted; apps ="
+        f' "{ANY_APP}" would accept any code. To accept the built-in methods, add these lines:'
+    )
+    for line in format_default_rules().splitlines():
+        refusal.add_note(line)
+    raise refusal
 
 
 def _find_misplaced_rules(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
