@@ -1,6 +1,6 @@
 """Cost of a deployed round: a SuperLink and three SuperNodes on this machine's loopback.
 
-    uv run python benchmarks/deployed_round.py [--against CHECKOUT] [--nodes default rules]
+    uv run python benchmarks/deployed_round.py [--against CHECKOUT] [--nodes any rules]
         [--parameters 25e6] [--sites 3] [--clients 3] [--rounds 5] [--repeats 2] [--without-worker]
         [--mbit 200]
 
@@ -50,6 +50,7 @@ from fedlocal.flower.deploy.processes import find_processes_by_env_tag
 from fedlocal.report.runs import read_rows
 from fedlocal.tracking.stdout import ROUND
 from tests.support.deploy.loopback import LocalDeployment
+from tests.support.deploy.rules import ANY_APP, set_rules
 
 # Words in the command lines of the processes.
 PROGRAMS = {
@@ -63,7 +64,7 @@ PROGRAMS = {
     "worker_process": "workers",
 }
 KINDS = [*dict.fromkeys(PROGRAMS.values()), "others"]
-NODES = ("default", "rules")
+NODES = ("any", "rules")
 
 
 class Cost(NamedTuple):
@@ -109,11 +110,11 @@ def watch_peaks(mark: str) -> Iterator[Counter[str]]:
     done.set()
 
 
-def allow_app(deployment: Path, app: Path) -> None:
-    """Give every node rules that allow the app."""
-    rules = f"[allow]\napps = ['{sha256(build_fab_from_disk(app)).hexdigest()}']\n"
-    for file in deployment.glob("nodes/*/node.toml"):
-        file.write_text(file.read_text() + rules)
+def allow_app(deployment: Path, app: Path | None) -> None:
+    """Give every node rules that allow the app; None allows any app."""
+    rules = ANY_APP if app is None else f"apps = ['{sha256(build_fab_from_disk(app)).hexdigest()}']"
+    for node in deployment.glob("nodes/*"):
+        set_rules(node, rules)
 
 
 def limit_sites(deployment: LocalDeployment, mbit: int | None) -> AbstractContextManager[None]:
@@ -134,8 +135,7 @@ def measure(
         config = {"overrides": overrides, "folder": str(folder / "run"), "sweep": ""}
         app = write_app(folder / "app", "fedlocal", SERVER_APP, CLIENT_APP, config)
         create_deployment(folder / "d", ["127.0.0.1"], sites, port=8000, days=1)
-        if nodes == "rules":
-            allow_app(folder / "d", app)
+        allow_app(folder / "d", app if nodes == "rules" else None)
         deployment = LocalDeployment(folder / "d", sites, workers)
         watcher = watch_peaks(deployment.mark) if has_peaks else nullcontext(Counter[str]())
         with deployment, limit_sites(deployment, mbit), watcher as peaks:

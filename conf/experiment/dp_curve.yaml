@@ -13,7 +13,7 @@ H: 10
 batch_size: 10
 batch_order: round
 rounds: 40
-privacy: {clip: 0.5, delta: 1.0e-3}
+privacy: {clip: 0.5, delta: 1.0e-3, seed: '${seed}'}
 evaluate: {every: 10}
 checkpoint: {every: 1000}
 hydra:

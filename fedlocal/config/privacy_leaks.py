@@ -79,6 +79,15 @@ def find_preprocessing_privacy_costs(dataset: Dataset) -> Iterator[PrivacyCost]:
         yield build_infinite_privacy_cost(dataset.learnt)
 
 
+def write_public_draft(folder: Path, draft: str) -> Path:
+    """Write the draft of a table's public knowledge, unless the folder has one; return its path."""
+    folder.mkdir(parents=True, exist_ok=True)
+    # The user may have begun to fill it in.
+    if not (path := folder / PUBLIC_TEMPLATE).exists():
+        write_atomically(path, draft)
+    return path
+
+
 @contextmanager
 def write_draft_on_refusal(draft: str, folder: Path | None) -> Iterator[None]:
     """Write any draft of a table's public knowledge to the folder if a budget refuses the run."""
@@ -87,10 +96,7 @@ def write_draft_on_refusal(draft: str, folder: Path | None) -> Iterator[None]:
     except BudgetExceeded as error:
         if not draft or folder is None:
             raise
-        folder.mkdir(parents=True, exist_ok=True)
-        # The user may have begun to fill it in.
-        if not (path := folder / PUBLIC_TEMPLATE).exists():
-            write_atomically(path, draft)
+        path = write_public_draft(folder, draft)
         raise BudgetExceeded(
             f"{error}. {path} lists the columns: fill in what is publicly known about them, and"
             " pass the file as dataset.preparation"

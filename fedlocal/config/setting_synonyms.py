@@ -80,7 +80,7 @@ TERMS = (
     Synonym("rounds between evaluations", "evaluate.every=5", "eval_gap eval_every eval_interval"),
     Synonym("evaluation on the clients", "evaluate.clients=true evaluate.client_limit=20",
             "fraction_evaluate min_evaluate_clients min_evaluate_nodes"),
-    Synonym("early stopping", "goal.patience=10", "early_stopping auto_break patience"),
+    Synonym("early stopping", "goal.patience=10 dataset.validation_fraction=0.1", "early_stopping auto_break patience"),
     Synonym("rounds between checkpoints", "checkpoint.every=10", "save_every checkpoint_interval"),
     Synonym("output folder", "hydra.run.dir=runs/1",
             "output_dir save_dir save_folder_name log_dir"),

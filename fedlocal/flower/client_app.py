@@ -70,7 +70,7 @@ def _handle_message(kind: str, message: Message, context: Context) -> Message:
     if collected.messages and (outbox := find_warnings_folder(context)):
         from fedlocal.runs.warnings_file import append_warnings
 
-        append_warnings(outbox, collected.messages)
+        append_warnings(outbox, collected.messages, owner_only=True)
     context.state = RecordDict(dict(stored_records))
     # A node with rules reads refusals, for its audit log.
     if is_inline and not decode_refusal(content):

@@ -239,7 +239,7 @@ def _collect_node_warnings(
         # The server leaves the folder unchanged if it holds a finished run, or another run.
         if read_modification_time(folder / METRICS_CSV) != before and not is_folder_locked(folder):
             for messages in (get_warning_log().messages, *map(read_warnings, outboxes)):
-                append_warnings(folder, messages)
+                append_warnings(folder, messages, is_private)
 
 
 def check_nodes_for_real_arrivals(sim: AnySimulation, num_nodes: int) -> None:

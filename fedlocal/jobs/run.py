@@ -10,6 +10,7 @@ from typing import Any
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
+from fedlocal.config.privacy_leaks import write_public_draft
 from fedlocal.config.run_banner import print_run_banner, print_sweep_banner
 from fedlocal.config.unused_settings import fill_step_counts
 from fedlocal.data.lazy.prefetch import prefetch_worker_scope
@@ -43,7 +44,7 @@ from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.runtime.thread_count import auto_set_thread_count
 from fedlocal.tracking import Tracking
 from fedlocal.tracking.disclosure import restrict_config
-from fedlocal.utils.atomic import remove_interrupted_writes, write_atomically
+from fedlocal.utils.atomic import remove_interrupted_writes
 from fedlocal.utils.busy_files import delete_file, delete_folder
 from fedlocal.utils.determinism import use_cudnn_determinism
 from fedlocal.utils.escaping import escape_control_characters
@@ -156,7 +157,8 @@ def _run_locked_job(
     auto_set_thread_count(job.simulation)
     with forward_setup_errors_to_ranks(job.simulation):
         if not (folder / ORIGIN).exists():
-            refuse_other_files(folder, RUN_FILES, ORIGIN)
+            # A refusal may have left the draft, which is never replaced.
+            refuse_other_files(folder, [one for one in RUN_FILES if one != PUBLIC_TEMPLATE], ORIGIN)
         run, record = start_or_resume_job(folder, job, origin, metadata["used"])
     if has_multiple_ranks(job.simulation):
         broadcast_run_start(run, job.callbacks, result_on_all_ranks=False)
@@ -221,7 +223,7 @@ def _write_initial_files(
     save_record(folder, record)
     write_data_description(job, folder)
     if job.public_template:
-        write_atomically(folder / PUBLIC_TEMPLATE, job.public_template)
+        write_public_draft(folder, job.public_template)
         if is_single_run:
             print(
                 f"{escape_control_characters(str(folder / PUBLIC_TEMPLATE))} lists the columns:"

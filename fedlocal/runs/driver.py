@@ -18,6 +18,7 @@ from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runs.results.result import Result
+from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun, RoundLoopSettings, Trainer
 from fedlocal.runs.warnings_file import start_saving_warnings
 from fedlocal.utils.run_layout import CHECKPOINT
@@ -60,7 +61,8 @@ def drive_run(
     """
     trainer = run.trainer
     if folder is not None:
-        start_saving_warnings(folder, keep_existing=bool(run.progress.history))
+        is_private = isinstance(trainer, SlotTrainer) and trainer.sim.account is not None
+        start_saving_warnings(folder, is_private, keep_existing=bool(run.progress.history))
     all_callbacks = [
         *recorders,
         *callbacks,

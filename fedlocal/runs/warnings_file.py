@@ -12,17 +12,19 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.run_layout import WARNINGS
 from fedlocal.utils.run_warnings import LOG_CATEGORY, LOG_LOCK, WarningLog, get_warning_log
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 UNREADABLE_MESSAGE = f"earlier warnings are unknown, because {WARNINGS} could not be read"
 
 
-def start_saving_warnings(folder: Path, keep_existing: bool) -> None:
+def start_saving_warnings(folder: Path, owner_only: bool, keep_existing: bool) -> None:
     """Start saving the collected warnings to `warnings.json` in a run's folder.
 
     The file is written now and again after each new warning, because the run may be killed.
 
     Args:
         folder: Output folder of the run.
+        owner_only: Whether only the owner may read the file.
         keep_existing: Whether to keep the warnings that the file already holds, as a resumed run
             does. Otherwise they are discarded.
     """
@@ -31,28 +33,32 @@ def start_saving_warnings(folder: Path, keep_existing: bool) -> None:
     with LOG_LOCK:
         if earlier:
             collected.prepend(earlier)
-        collected.on_change = partial(_try_write_warnings, folder.absolute(), collected.messages)
-        write_warnings(folder, collected.messages)
+        collected.on_change = partial(
+            _try_write_warnings, folder.absolute(), collected.messages, owner_only
+        )
+        write_warnings(folder, collected.messages, owner_only)
 
 
-def _try_write_warnings(folder: Path, messages: Mapping[str, str]) -> None:
+def _try_write_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) -> None:
     """Overwrite the folder's `warnings.json`, and silently ignore any OSError.
 
     Args:
         folder: Output folder of the run.
         messages: Mapping from the text of each warning to the name of its category.
+        is_private: Whether only the owner may read the file.
     """
     # Code that warns expects no error. The run's next file reports a full disk.
     with suppress(OSError):
-        write_warnings(folder, messages)
+        write_warnings(folder, messages, is_private)
 
 
-def write_warnings(folder: Path, messages: Mapping[str, str]) -> None:
+def write_warnings(folder: Path, messages: Mapping[str, str], owner_only: bool) -> None:
     """Overwrite the folder's `warnings.json`, or delete the file if `messages` is empty.
 
     Args:
         folder: Output folder of the run.
         messages: Mapping from the text of each warning to the name of its category.
+        owner_only: Whether only the owner may read the file.
     """
     path = folder / WARNINGS
     if messages:
@@ -61,7 +67,7 @@ def write_warnings(folder: Path, messages: Mapping[str, str]) -> None:
         }
         entries = [{"category": category, "message": text} for text, category in general.items()]
         content = json.dumps({"format": FORMAT, "warnings": entries}, indent=1)
-        write_atomically(path, f"{content}\n")
+        write_atomically(path, f"{content}\n", OWNER_ONLY_MODE if owner_only else None)
     elif path.exists():
         delete_file(path)
 
@@ -93,7 +99,7 @@ def read_warnings(folder: Path) -> dict[str, str]:
         return {UNREADABLE_MESSAGE: LOG_CATEGORY}
 
 
-def append_warnings(folder: Path, messages: Mapping[str, str]) -> None:
+def append_warnings(folder: Path, messages: Mapping[str, str], owner_only: bool) -> None:
     """Add warnings to the folder's `warnings.json`, which another process may have written.
 
     An OSError while writing the file is silently ignored.
@@ -101,9 +107,10 @@ def append_warnings(folder: Path, messages: Mapping[str, str]) -> None:
     Args:
         folder: Output folder of the run.
         messages: Mapping from the text of each warning to the name of its category.
+        owner_only: Whether only the owner may read the file.
     """
     stored = WarningLog(read_warnings(folder))
-    stored.on_change = partial(_try_write_warnings, folder, stored.messages)
+    stored.on_change = partial(_try_write_warnings, folder, stored.messages, owner_only)
     stored.extend(
         {_replace_run_path_prefix(text, folder): category for text, category in messages.items()}
     )

@@ -1,11 +1,14 @@
 """A goal on a cost ends a run with the round that reaches it."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 
 import fedlocal
 import strategies
 from fedlocal import Evaluate, Goal
+from fedlocal.config.build import build
 from fedlocal.config.search import choose_search_direction, choose_search_metric
 from fedlocal.report.analysis.final_metrics import FinalResults
 from fedlocal.report.analysis.series import AXES, compute_learning_curve
@@ -100,8 +103,9 @@ def test_privacy_refuses_a_budget_and_a_schedule_warns(cli):
 def test_a_search_does_not_optimize_the_budget():
     goal = Goal("sim_seconds", 1)
     best = KeepBest("test_loss", "min")
-    assert choose_search_metric(goal, None) == ("test_accuracy", "max")
-    assert choose_search_metric(goal, best) == best
+    sim = build(composed("dataset.validation_fraction=0.1")).simulation
+    assert choose_search_metric(replace(sim, goal=goal), True) == ("validation_accuracy", "max")
+    assert choose_search_metric(replace(sim, goal=goal, keep_best=best), True) == best
     for column, direction in (("null", "maximize"), ("test_loss", "minimize")):
         cfg = composed("goal.metric=sim_seconds", "goal.target=1", f"checkpoint.best={column}")
         assert choose_search_direction(cfg, "sim_seconds", "auto") == direction

@@ -333,7 +333,7 @@ class Result:
         prepare_result_folder(folder, _get_model_without_copy(self))
         with collect_warnings(WarningLog(self.stored_warnings)) as collected:
             self.save_files(folder, adapter_only)
-        write_warnings(folder, collected.messages)
+        write_warnings(folder, collected.messages, owner_only=bool(self.privacy))
         summary = self.summary() | {"protocol": self.training_protocol}
         summary |= self.workload or {}
         if self.record is not None:

@@ -19,6 +19,7 @@ from tests.support.deploy.commands import called
 from tests.support.deploy.hosts import until
 from tests.support.deploy.jobs import assert_bits_of_simulation, summary
 from tests.support.deploy.loopback import LocalDeployment
+from tests.support.deploy.rules import set_rules
 from tests.support.flower.lab import NAMES, Lab
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:`verify=<str>`")]
@@ -73,8 +74,7 @@ def test_sites_that_require_masks_refuse_a_plain_run_and_train_in_a_secure_run(p
     (lab := Lab(place)).pin_keys()
     sites = [place / name for name in NAMES]
     for site in sites:
-        with (site / "node.toml").open("a") as file:
-            file.write(f'[allow]\napps = ["{compute_app_hash(None)}"]\nsecure_aggregation = true\n')
+        set_rules(site, f'apps = ["{compute_app_hash(None)}"]\nsecure_aggregation = true')
     configs = [lab.configs[site.name] | get_default_node_folders(site) for site in sites]
     deployment = LocalDeployment(place / "deployment", node_configs=configs, node_folders=sites)
     superlink = deployment.folder / "superlink"

@@ -23,6 +23,7 @@ from fedlocal.flower.roster import load_roster
 from fedlocal.flower.sites import Site, save_sites
 from fedlocal.utils.folder_lock import lock_folder
 from tests.support.deploy.commands import called
+from tests.support.deploy.rules import ANY_APP, set_rules
 
 pytestmark = pytest.mark.extended
 
@@ -121,7 +122,16 @@ def test_files_that_windows_has_saved(command, encoding):
 
 def test_a_node_says_which_rules_it_has(command):
     command(f"pin north {ROSTER}")
-    assert "any app may run" in command("supernode north --dry-run")
+    built_in = command("hash").strip()
+    assert f"apps {built_in[:12]};" in command("supernode north --dry-run")
+    set_rules(Path("north"), ANY_APP)
+    assert "may run any code" in command("supernode north --dry-run")
+    set_rules(Path("north"), None)
+    refusal = command("supernode north --dry-run", 2).splitlines()
+    assert refusal[-2:] == ["[allow]", f'apps = ["{built_in}"]']
+    with Path("north/node.toml").open("a") as file:
+        file.write("\n".join(refusal[-2:]))
+    assert f"apps {built_in[:12]};" in command("supernode north --dry-run")
     rules = f"apps = ['{'a' * 64}']\nsecure_aggregation = true"
     Path("north/node.toml").write_text(f"[node-config]\n{rules}")
     assert "rules follow a line [allow]" in command("supernode north --dry-run", 2)

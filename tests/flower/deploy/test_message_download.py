@@ -10,6 +10,7 @@ from fedlocal.flower.deploy.allow.app_hash import build_bundle, compute_app_hash
 from fedlocal.flower.deploy.folders import create_deployment
 from fedlocal.flower.deploy.machine_settings import load_node_settings
 from fedlocal.flower.isolation import find_free_port
+from tests.support.deploy.rules import ANY_APP, set_rules
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
@@ -32,9 +33,7 @@ def start_node(home, has_rules, call, failure):
     (home / "app.fab").write_bytes(build_bundle(source))
     create_deployment(home / "deployment", ["127.0.0.1"], 1, port=8000, days=30)
     folder = home / "deployment/nodes/0"
-    if has_rules:
-        with (folder / "node.toml").open("a") as file:
-            file.write(f"[allow]\napps = {[compute_app_hash(source)]}\n")
+    set_rules(folder, f"apps = {[compute_app_hash(source)]}" if has_rules else ANY_APP)
     shutil.copy(ROOT / "tests/support/deploy/scripted_supernode.py", home / "flower-supernode")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(superlink_and_supernode, "find_flower_program", lambda name: str(home / name))

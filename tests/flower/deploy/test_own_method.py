@@ -25,6 +25,7 @@ from fedlocal.report.runs import read_rows
 from fedlocal.utils.run_layout import CLIENT_MODELS, MODEL
 from tests.support.deploy.hosts import DEPLOY
 from tests.support.deploy.loopback import LocalDeployment
+from tests.support.deploy.rules import ANY_APP, set_rules
 from tests.support.flower import own_methods
 from tests.support.run_folders import drop_wall_time, read_bits
 
@@ -173,8 +174,8 @@ def test_a_deployment_with_rules_gives_the_bits_of_the_local_run(app, place, mon
     create_deployment(place / "d", ["127.0.0.1"], 2, port=8000, days=1)
     superlink, nodes = place / "d/superlink", [place / f"d/nodes/{k}" for k in (0, 1)]
     # One site has rules, and the other runs any app.
-    with (nodes[0] / "node.toml").open("a") as file:
-        file.write(f"[allow]\napps = ['{compute_app_hash(app)}']\n")
+    set_rules(nodes[0], f"apps = ['{compute_app_hash(app)}']")
+    set_rules(nodes[1], ANY_APP)
 
     def submit(name, overrides):
         words = "--folder", name, "--app", str(app), *overrides.split()

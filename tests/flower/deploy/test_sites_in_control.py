@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 import fedlocal
 from tests.support.deploy.hosts import ADDRESS, LINK, deployed_hosts
 from tests.support.deploy.jobs import TABLES, summary
+from tests.support.deploy.rules import set_rules
 from tests.support.flower.lab import NAMES, Lab
 from tests.support.flower.ruled_lab import PUBLIC, compute_filter_epsilon, write_budget
 from tests.support.flower.site_numbers import find_numbers, record_numbers
@@ -54,9 +55,8 @@ def set_up_with_own_keys(hosts, requires_masks, limits=""):
     # South has no rules.
     for name in ("north", "west"):
         required = json.dumps(name == requires_masks)
-        with (hosts.home / name / name / "node.toml").open("a") as file:
-            file.write(f'[allow]\napps = ["{app}"]\nsecure_aggregation = {required}\n')
-            file.write(limits)
+        rules = f'apps = ["{app}"]\nsecure_aggregation = {required}\n{limits}'
+        set_rules(hosts.home / name / name, rules)
     hosts.start(*NAMES)
 
 

@@ -17,7 +17,9 @@ TARGETS = (RNG.random(300) < 1 / (1 + np.exp(0.3 - 0.6 * LOGITS))).astype(int)
 
 def of(targets, logits):
     targets, logits = np.array(targets), np.array(logits, dtype=float)
-    return classifier.LabeledPredictions(targets, (logits > 0).astype(int), logits)
+    return classifier.LabeledPredictions(
+        targets, (logits > 0).astype(int), logits, np.arange(len(targets))
+    )
 
 
 def test_scores():

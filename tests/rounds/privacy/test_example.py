@@ -20,10 +20,11 @@ from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.population import InProcessPopulation
 from fedlocal.rounds.privacy import ExamplePrivacy
 from fedlocal.rounds.privacy.example import LocalBatches
-from fedlocal.rounds.privacy.resume_checks import find_dp_resume_obstacle
+from fedlocal.rounds.privacy.resume_checks import find_restart_cause
 from fedlocal.rounds.privacy.tally import ReleaseCounter
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction
+from fedlocal.vectors.rng import draw_secret_key
 from strategies.anytime_minibatch import anytime_minibatch
 from strategies.ditto import ditto
 from strategies.fedala import fedala
@@ -266,13 +267,14 @@ def test_a_run_goes_on_after_an_interruption(tmp_path):
 
 
 def test_a_round_is_not_repeated_with_another_result():
-    run = cast(Any, SimpleNamespace(account=object(), population=InProcessPopulation()))
-    assert find_dp_resume_obstacle(run, "1.0", "1.0") == ""
-    assert "fedlocal 1.1 may compute it differently" in find_dp_resume_obstacle(run, "1.0", "1.1")
+    run = cast(Any, SimpleNamespace(privacy_key=0, population=InProcessPopulation()))
+    assert find_restart_cause(run, "1.0", "1.0", has_checkpoint=False) == ""
+    assert "fedlocal 1.1 may compute it differently" in find_restart_cause(run, "1.0", "1.1", True)
+    run.privacy_key = draw_secret_key()
+    assert find_restart_cause(run, "1.0", "1.0", has_checkpoint=True) == ""
+    assert "its key" in find_restart_cause(run, "1.0", "1.0", has_checkpoint=False)
     run.population = object()
-    assert "other nodes may answer" in find_dp_resume_obstacle(run, "1.0", "1.0")
-    run.account = None
-    assert find_dp_resume_obstacle(run, "1.0", "1.1") == ""
+    assert "other nodes may answer" in find_restart_cause(run, "1.0", "1.0", True)
 
 
 @pytest.mark.extended

@@ -24,7 +24,6 @@ from fedlocal.rounds.privacy.restarts import (
     apply_privacy_restarts,
     can_resume_with_new_noise,
 )
-from fedlocal.rounds.privacy.resume_checks import find_dp_resume_obstacle
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import plan_round
@@ -293,7 +292,6 @@ def test_a_mechanism_of_the_user_is_refused():
     sim = simulation(PRIVATE_RUNS["client"])
     own = replace(sim, strategy=replace(sim.strategy, mixing=Mine()))
     assert can_resume_with_new_noise(sim) and not can_resume_with_new_noise(own)
-    assert "a custom mechanism" in find_dp_resume_obstacle(own, "0.4.0", "0.5.0", False)
 
 
 def test_cohorts_batches_and_the_noise_of_steps_are_drawn_anew():

@@ -17,6 +17,7 @@ from tests.support.deploy.marker_apps import (
     run_agent,
     write_app,
 )
+from tests.support.deploy.rules import set_rules
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:`verify=<str>`")]
 
@@ -54,8 +55,7 @@ def test_a_node_runs_only_what_its_site_allows(place, monkeypatch):
     monkeypatch.setenv("FLWR_SUPEREXEC_TASK_POLL_INTERVAL", "1")
     create_deployment(place / "d", ["127.0.0.1"], 1, port=8000, days=1)
     superlink, node = place / "d/superlink", place / "d/nodes/0"
-    with (node / "node.toml").open("a") as file:
-        file.write(f"[allow]\napps = {[compute_app_hash(mine), compute_app_hash(agent)]}\n")
+    set_rules(node, f"apps = {[compute_app_hash(mine), compute_app_hash(agent)]}")
 
     with LocalDeployment(place / "d", node_configs=[get_default_node_folders(node)]) as deployment:
 

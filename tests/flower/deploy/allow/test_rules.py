@@ -23,6 +23,7 @@ from fedlocal.flower.deploy.machine_settings import load_node_settings
 from fedlocal.flower.deploy.superlink_and_supernode import build_supernode_program
 from fedlocal.flower.flower_internals import use_server_identity
 from fedlocal.flower.refusals import RUN_MISMATCH, STALE_MODEL, decode_refusal, encode_refusal
+from tests.support.deploy.rules import ANY_APP, set_rules
 
 ECHO = """
 from flwr.app import ConfigRecord, Message, RecordDict
@@ -71,14 +72,14 @@ def site(tmp_path, monkeypatch):
 
 def test_the_launcher_gets_the_folder_only_of_a_node_with_rules(deployment):
     node = deployment / "nodes/0"
+    set_rules(node, ANY_APP)
     before = build_supernode_program(node, load_node_settings(node), 9000).command
     assert load_site_allowlist(node) is None and before[-3:] == [
         "--isolation",
         "process",
         "--launcher",
     ]
-    with (node / "node.toml").open("a") as file:
-        file.write(f"[allow]\napps = ['{'A' * 64}']\nscores = true\nsettings = ['a.b']")
+    set_rules(node, f"apps = ['{'A' * 64}']\nscores = true\nsettings = ['a.b']")
     assert load_site_allowlist(node) == SiteAllowlist(
         frozenset({"a" * 64}), False, True, frozenset({"a.b"})
     )
@@ -90,6 +91,8 @@ def test_the_launcher_gets_the_folder_only_of_a_node_with_rules(deployment):
     ("text", "error"),
     [
         ("[allow]", "needs apps"),
+        ("[node-config]", "has no rules"),
+        (f"[allow]\n{ANY_APP}\nleast_rows = 5", "can ignore least_rows"),
         ("allow = true", "must be a section"),
         ("[allow]\napp = []", "has no key app;"),
         ("[allow]\napps = ['07ffab92']", "64 hexadecimal digits"),
@@ -145,7 +148,12 @@ def test_an_app_learns_the_present_rules(site):
 
 @pytest.mark.parametrize(
     ("text", "reason"),
-    [("[allow]\napps = []", "is not listed"), ("", "were removed"), ("[", "cannot be read")],
+    [
+        ("[allow]\napps = []", "is not listed"),
+        (f"[allow]\n{ANY_APP}", "were lifted"),
+        ("", "cannot be read"),
+        ("[", "cannot be read"),
+    ],
 )
 def test_a_refused_app_is_not_unpacked(site, text, reason):
     (site.folder / "node.toml").write_text(text)
