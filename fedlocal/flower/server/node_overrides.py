@@ -11,7 +11,7 @@ from fedlocal.utils.reading import read_json
 from fedlocal.utils.spelling import ALIAS_PATTERN
 
 PREPROCESSING_PREFIX = "dataset.preparation="
-_SERVER_OVERRIDE = re.compile(r"[+~]*(tracking|callbacks|spill)([./=]|$)")
+_SERVER_OVERRIDE = re.compile(r"[+~]*(tracking|callbacks)([./=]|$)")
 
 
 def resolve_override_aliases(overrides: str) -> str:

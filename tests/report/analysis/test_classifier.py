@@ -42,6 +42,24 @@ def test_the_variance_of_the_auc():
     assert of(TARGETS, LOGITS).compute_auc() == pytest.approx((wins.mean(), expected))
 
 
+def test_the_variance_of_the_auc_with_groups_is_that_of_their_bootstrap():
+    rng = np.random.default_rng(0)
+    groups = np.repeat(np.arange(150), 4)
+    targets = (rng.random(150)[groups] + 0.3 * rng.normal(size=600) > 0.5).astype(int)
+    logits = targets + rng.normal(size=150)[groups] + 0.3 * rng.normal(size=600)
+    draws = (np.arange(600).reshape(-1, 4)[rng.integers(150, size=150)].ravel() for _ in range(400))
+    expected = np.var([of(targets[rows], logits[rows]).compute_auc()[0] for rows in draws])
+    by_row = of(targets, logits)
+    assert by_row._replace(group=groups).compute_auc()[1] == pytest.approx(expected, rel=0.2)
+    assert by_row.compute_auc()[1] < 0.6 * expected
+
+
+def test_copies_within_a_group_add_no_information():
+    rows = np.repeat(np.arange(300), 9)
+    copied = of(TARGETS[rows], LOGITS[rows])._replace(group=rows)
+    assert copied.compute_auc() == pytest.approx(of(TARGETS, LOGITS).compute_auc())
+
+
 def test_curves():
     tested = of(TARGETS, LOGITS)
     assert np.trapezoid(

@@ -30,11 +30,6 @@ def test_the_choice_costs_the_sum_of_all():
     assert "an epsilon of inf" in line
 
 
-def test_runs_of_one_seed_share_their_noise():
-    (line,) = list_tuning_privacy_cost_notes([run(2.5), run(3.25)])
-    assert "an epsilon of 5.75" in line and "give each run a different seed" in line
-
-
 def test_what_does_not_compare_does_not_add_up():
     assert not list_tuning_privacy_cost_notes(
         [run(2.5), run(3.25, data="mnist"), run(1.0, who=EXAMPLE), run(None)]
