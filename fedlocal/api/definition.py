@@ -54,8 +54,8 @@ class Problem:
         validation: The global validation set, if any.
         client_test: The per-client test sets, if any.
         learnt: Privacy costs of earlier uses of the clients' examples, apart from preprocessing.
-        set_aside: Which of `test` and `validation` were held out from the clients' examples, for
-            privacy accounting; None if unknown.
+        set_aside: Whether `test` and `validation` hold the clients' examples, for privacy
+            accounting; a set of unknown origin is absent.
         public: Unlabeled inputs that the server and all clients of a `Method` may use.
         stream: Whether a Dataset is read batch by batch instead of being loaded at once.
         workers: Number of processes that read streamed batches ahead.
@@ -74,7 +74,7 @@ class Problem:
     validation: Any = None
     client_test: Any = None
     learnt: Sequence[PrivacyCost] = ()
-    set_aside: Sequence[str] | None = None
+    set_aside: Mapping[str, bool] = field(default_factory=dict)
     public: Any = None
     stream: bool = False
     workers: int = 0

@@ -15,6 +15,7 @@ from fedlocal.data.pixels import Pixels
 from fedlocal.migrations import upgrade
 from fedlocal.migrations.settings import list_image_keys
 from fedlocal.rounds.metrics import EPSILON
+from fedlocal.rounds.privacy.key import SIMULATION_CAVEAT
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
 from fedlocal.runs.results.model_privacy import Guarantee
 from fedlocal.utils.reading import read_json, wrap_parse_errors
@@ -87,7 +88,8 @@ def read_checkpoint_guarantee(folder: Path) -> Guarantee | None:
         return None
     # Only an evaluation records the epsilon, and only the command its delta.
     epsilon, delta = last_row[EPSILON], _get_setting(stored.config, "privacy.delta")
-    return Guarantee(inf, 0.0) if None in (epsilon, delta) else Guarantee(epsilon, delta)
+    caveat = "" if _get_setting(stored.config, "privacy.seed") is None else SIMULATION_CAVEAT
+    return Guarantee(inf, 0.0) if None in (epsilon, delta) else Guarantee(epsilon, delta, caveat)
 
 
 def warn_of_pretraining_mismatch(

@@ -1,6 +1,6 @@
 """Find private examples that preprocessing or initial weights use, for the privacy accounting."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from math import inf
 from pathlib import Path
@@ -13,6 +13,8 @@ from fedlocal.config.checkpoint_weights import read_run_config
 from fedlocal.config.data import VALIDATION_FRACTION_KEY
 from fedlocal.config.initial_weights import locate_weights, read_checkpoint_guarantee
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.tables.public_file import read_public_column_metadata
+from fedlocal.data.tables.unprepared import RawTableDataset
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.migrations import read_stored
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
@@ -34,49 +36,54 @@ BUILTIN_DATASET_PREFIX = "fedlocal.data."
 SOURCE_KEYS = ("_target_", "path", "root", "repo")
 
 
-def find_splits_from_private_data(dataset: Dataset, loader_path: str) -> tuple[str, ...] | None:
-    """Return which of "test" and "validation" were split off from the clients' private examples.
-
-    The privacy accounting needs this. The result is None, for unknown, if a user's loader declares
-    no such set.
+def find_splits_from_private_data(dataset: Dataset, loader_path: str) -> dict[str, bool]:
+    """Return whether the sets "test" and "validation" hold the clients' examples, where known.
 
     Args:
         dataset: The loaded dataset.
         loader_path: The dotted path of its loader, `cfg.dataset._target_`.
     """
-    return (
-        dataset.set_aside
-        if loader_path.startswith(BUILTIN_DATASET_PREFIX) or dataset.set_aside
-        else None
-    )
+    owned = {*dataset.set_aside}
+    if dataset.test_client_ids is not None:
+        owned.add("test")
+    if isinstance(table := dataset.unprepared, RawTableDataset):
+        trained = {sheet.path.resolve() for sheet in table.draft.rows.sheets}
+        for name, rows in ("test", table.tests), ("validation", table.validation):
+            files = {sheet.path.resolve() for sheet in rows.sheets} if rows else set()
+            if rows and (rows.client_ids is not None or files & trained):
+                owned.add(name)
+    names = ("test", "validation") if loader_path.startswith(BUILTIN_DATASET_PREFIX) else owned
+    return {name: name in owned for name in names}
 
 
 def list_public_sets(
-    sim: AnySimulation, privacy: Privacy | None, set_aside: Sequence[str] | None
+    sim: AnySimulation, privacy: Privacy | None, is_of_clients: Mapping[str, bool]
 ) -> list[str] | None:
     """Return the sets whose scores depend on no client's data; None without a secret key.
 
-    `set_aside` is the result of `find_splits_from_private_data`.
+    `is_of_clients` is the result of `find_splits_from_private_data`.
     """
     if privacy is None or not isinstance(sim, Simulation) or not has_secret_key(sim):
         return None
     # A client's own model has no noise.
-    if (
-        sim.has_personal
-        or has_per_client_models(sim)
-        or (set_aside is None and not privacy.assume_public)
-    ):
+    if sim.has_personal or has_per_client_models(sim):
         return []
-    return [name for name in ("test", "validation") if name not in (set_aside or ())]
+    names = "test", "validation"
+    return [name for name in names if not is_of_clients.get(name, not privacy.assume_public)]
 
 
-def find_preprocessing_privacy_costs(dataset: Dataset) -> Iterator[PrivacyCost]:
-    """Yield an unbounded privacy cost if preprocessing used exact statistics of private data.
+def find_preprocessing_privacy_costs(cfg: DictConfig, dataset: Dataset) -> Iterator[PrivacyCost]:
+    """Yield a privacy cost if preprocessing used exact statistics of rows that may be private.
 
-    An example is standardizing columns by their means and deviations. Otherwise nothing is yielded.
+    An example is standardizing columns by their means and deviations.
     """
+    source = dataset.preparation and cfg.dataset.get("preparation")
     if dataset.learnt:
         yield build_infinite_privacy_cost(dataset.learnt)
+    elif source and uses_differential_privacy(cfg) and read_public_column_metadata(source).learnt:
+        # A table's own statistics are recognized only by its file's name.
+        advice = "there is no privacy cost if they come from the rows of other people"
+        yield PrivacyCost("the statistics in dataset.preparation", None, advice)
 
 
 def write_public_draft(folder: Path, draft: str) -> Path:
@@ -125,6 +132,9 @@ def find_pretraining_privacy_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
         if _has_same_source(source_dataset, cfg.dataset):
             description = f"the initial weights, by the run on the same data in {folder}"
             guarantee = guarantee or get_dp_guarantee(summary.get("privacy") or {}) or UNPROTECTED
+        elif _has_same_loader_of_files(source_dataset, cfg.dataset):
+            # Another path may hold a copy.
+            guarantee = None
         elif weights.is_dir() or _has_matching_checksum(weights):
             return
     remedy = "weights trained on other data have no privacy cost"
@@ -156,4 +166,16 @@ def _has_same_source(first: Mapping[str, Any], second: Mapping[str, Any]) -> boo
     keys = {*first} & {*second} - {VALIDATION_FRACTION_KEY, *SHARED_DATASET_KEYS}
     if str(first["_target_"]).startswith(BUILTIN_DATASET_PREFIX):
         keys &= {*SOURCE_KEYS}
-    return all(str(first[key]) == str(second[key]) for key in keys)
+    return all(
+        _normalize_source(key, first[key]) == _normalize_source(key, second[key]) for key in keys
+    )
+
+
+def _normalize_source(key: str, value: object) -> object:
+    return Path(str(value)).expanduser().resolve() if key in ("path", "root") else str(value)
+
+
+def _has_same_loader_of_files(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Return whether one built-in loader reads both datasets, from the user's files."""
+    is_built_in = str(first["_target_"]).startswith(BUILTIN_DATASET_PREFIX)
+    return is_built_in and first["_target_"] == second["_target_"] and "path" in first

@@ -35,7 +35,7 @@ from fedlocal.methods.protocol import RunProtocol
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.rounds.goal import VALIDATION_ACCURACY
+from fedlocal.rounds.goal import choose_selection_column
 from fedlocal.rounds.privacy.base import GaussianNoise
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
@@ -78,7 +78,10 @@ def build_problem(
         validation=validation,
         public=public,
         client_test=client_test,
-        learnt=[*find_preprocessing_privacy_costs(dataset), *find_pretraining_privacy_costs(cfg)],
+        learnt=[
+            *find_preprocessing_privacy_costs(cfg, dataset),
+            *find_pretraining_privacy_costs(cfg),
+        ],
         set_aside=find_splits_from_private_data(dataset, str(cfg.dataset._target_)),
         forward=import_custom_forward(cfg),
         origin=dataset.origin,
@@ -134,13 +137,16 @@ def fill_evaluation_defaults(
         cfg.evaluate.clients = algorithm.needs_client_evaluation(sizes, is_remote)
     if is_goal_metric_stated(cfg):
         return
-    if cfg.goal.patience is not None:
+    column = cfg.goal.metric or algorithm.choose_goal_column(cfg.evaluate.clients)
+    if cfg.goal.get("patience") is not None:
         # The built run knows its sets and its task.
-        cfg.goal.metric = None
-    elif flatten_unresolved(cfg.checkpoint)["best"] == "${goal.metric}":
-        cfg.goal.metric = VALIDATION_ACCURACY
-    elif cfg.goal.metric is None:
-        cfg.goal.metric = algorithm.choose_goal_column(cfg.evaluate.clients)
+        column = None
+    elif flatten_unresolved(cfg.checkpoint).get("best") == "${goal.metric}":
+        # The built run refuses a column that it lacks.
+        column = choose_selection_column(
+            "checkpoint.best", column, has_validation=True, has_classes=True
+        )
+    cfg.goal.metric = column
 
 
 def build_environment(cfg: DictConfig, runtime: Runtime, has_external_engine: bool) -> Environment:

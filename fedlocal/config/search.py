@@ -20,6 +20,7 @@ from fedlocal.rounds.goal import (
 )
 
 if TYPE_CHECKING:
+    from fedlocal.config.job import Job
     from fedlocal.methods.simulation import AnySimulation
 
 _GRID_SAMPLER = "optuna.samplers.GridSampler"
@@ -86,6 +87,18 @@ def choose_search_metric(sim: "AnySimulation", is_stated: bool) -> KeepBest:
         # The sweeper has chosen its direction before any data were read.
         raise ConfigError(f"a search has no accuracy to maximize here; state {key}={column}")
     return KeepBest(column, "max")
+
+
+def check_search_keeps_budget(job: "Job", column: str) -> None:
+    """Raise ConfigError if a search would choose among runs with a budget by the clients' data."""
+    account = job.simulation.account
+    if account is None or account.budget is None or job.public_sets is None:
+        return
+    if column.partition("_")[0] not in job.public_sets:
+        raise ConfigError(
+            f"a privacy budget does not cover a search by {column}, which may measure the clients'"
+            " examples; search on other people's examples, or in a simulation with privacy.seed"
+        )
 
 
 def choose_search_direction(cfg: DictConfig, metric: str | None, mode: str) -> str:

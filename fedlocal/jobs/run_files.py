@@ -93,10 +93,11 @@ def write_run_results(
     # Remove stale predictions: an extended run may diverge, and then writes no new ones.
     delete_file(folder / PREDICTIONS)
     site = str(job.test_part.client) if isinstance(job.test_part, Site) else ""
+    selected = result if result.divergence else result.best or result
     if isinstance(sim, Simulation):
-        predictions = compute_test_predictions(sim, result, site)
+        predictions = compute_test_predictions(sim, selected, site)
     else:
-        predictions = compute_method_test_predictions(sim, result, site)
+        predictions = compute_method_test_predictions(sim, selected, site)
     if predictions is not None:
         predictions = predictions._replace(group=_list_predicted_groups(job, is_site=bool(site)))
         write_atomically(folder / PREDICTIONS, predictions.save)

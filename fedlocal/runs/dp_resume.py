@@ -6,6 +6,7 @@ The folder of a call stores neither its number of rounds nor its checkpoint sche
 from math import ceil
 from pathlib import Path
 
+from fedlocal.rounds.privacy.key import has_secret_key
 from fedlocal.rounds.privacy.restarts import apply_privacy_restarts, can_resume_with_new_noise
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
@@ -73,10 +74,11 @@ def detect_killed_run_and_warn(sim: Simulation, folder: Path) -> bool:
     """Return whether a differentially private run must account for an earlier, killed attempt.
 
     This holds if a marker file in `folder` shows that such an attempt ended before
-    its first checkpoint, and the privacy mechanism can restart with new noise. Every call also
+    its first checkpoint, and this one will have other noise. Every call also
     logs a warning that states what the reported epsilon assumes about earlier attempts.
     """
-    if not ((folder / CHECKPOINT / KILLED).exists() and can_resume_with_new_noise(sim)):
+    has_other_noise = has_secret_key(sim) or can_resume_with_new_noise(sim)
+    if not ((folder / CHECKPOINT / KILLED).exists() and has_other_noise):
         log.warning(
             "%s has no checkpoint, so epsilon assumes that no other version of fedlocal, and no"
             " call with other arguments or code, has computed rounds of this run; if one has, add"

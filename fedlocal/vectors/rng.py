@@ -18,13 +18,11 @@ _KEY_BYTES = 32
 
 
 class SecretKey(int):
-    """A seed of 256 random bits, whose text does not show it.
+    """A seed of 256 random bits.
 
     Every stream is seeded with a SHAKE-256 hash of the whole key, so no stream reveals another.
+    Its text is that of any integer, since a user's mechanism may seed a generator with it.
     """
-
-    def __repr__(self) -> str:
-        return "<secret key>"
 
 
 def draw_secret_key() -> SecretKey:

@@ -29,7 +29,7 @@ OPTIONS = {
     "label_counts": {"loss": FedLC()},
     "update_attack": {"attack": SignFlip(clients=[0])},
     "polled_losses": {"sampling": PowerOfChoice(), "participation": 0.5},
-    "client_privacy": {"privacy": fedlocal.ClientPrivacy()},
+    "client_privacy": {"privacy": fedlocal.ClientPrivacy(seed=0)},
 }
 
 

@@ -9,12 +9,12 @@ pytestmark = pytest.mark.extended
     ("settings", "expected"),
     [
         pytest.param("", [], marks=pytest.mark.slow),
-        ("goal.patience=9", []),
+        ("goal.patience=9 goal.metric=test_accuracy", []),
         ("goal.target=0", ["the target test_accuracy of 0 was reached in round 1"]),
         ("goal.target=1", ["the target test_accuracy of 1 was not reached"]),
         (
-            "goal.patience=1 goal.min_change=1",
-            ["early stopping, because test_accuracy no longer improved"],
+            "goal.patience=1 goal.min_change=1 dataset.validation_fraction=0.1",
+            ["early stopping, because validation_accuracy no longer improved"],
         ),
     ],
 )

@@ -136,7 +136,7 @@ def test_table_1_of_many_clients_and_of_numbers(cli, here):
 @pytest.mark.usefixtures("no_figures")
 def test_table_1_of_a_partition(cli, here, hospitals):
     given = ("dataset=csv", "dataset.path=h_0/south.csv", "K=2", "partition=iid", *QUICK)
-    cli(*given, "dataset.limit=50", "hydra.run.dir=run")
+    cli(*given, "dataset.limit=50", "dataset.group=false", "hydra.run.dir=run")
     stored = pd.read_csv(here / "run/table1.csv", index_col=0)
     assert stored["rows"].to_dict() == {"all": 50, "client 0": 20, "client 1": 20}
     # The jobs of a sweep have other clients.
@@ -163,7 +163,9 @@ def test_describe_shows_table_1_of_each_and_of_all(here, hospitals, capsys):
         return capsys.readouterr()
 
     hints = describe("h_0/north.csv").err
-    assert "--missing 'chol:-999'" in hints and "--group patient keeps" in hints
+    assert "--missing 'chol:-999'" in hints and "groups by patient" in hints
+    by_row = describe("h_0/north.csv", "--group", "false")
+    assert json.loads(by_row.out)["group"] is False and "groups by" not in by_row.err
     for name in hospitals:
         out, err = describe(f"h_0/{name}.csv", "--group", "patient", "--missing", "-999")
         (here / f"{name}.json").write_text(out)

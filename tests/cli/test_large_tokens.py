@@ -112,7 +112,7 @@ def simulation(more=""):
         f" {BALANCED} loss.ignore_index=3",
         "loss=cross_entropy loss.ignore_index=3 partition=quantity dataset.context=24"
         " attack=own attack._target_=own_loss.Reversed",
-        "loss=own loss._target_=own_loss.loss privacy=example privacy.delta=1e-9",
+        "loss=own loss._target_=own_loss.loss privacy=example privacy.seed=0 privacy.delta=1e-9",
         "attack=label_flip attack.source=3 attack.target=5 dataset.validation_fraction=0.001"
         " loss=own loss._target_=own_loss.with_counts",
         # The cases above combine these.
@@ -159,7 +159,7 @@ def test_a_run_has_the_bits_of_windows_in_memory(cli, here, monkeypatch, never_l
         slow("dataset.train_limit=1000", 1),
         slow("K=null dataset.path=. dataset.held_out=small.bin", 1),
         slow("K=1 evaluate.clients=true evaluate.client_fraction=0.001", 1),
-        slow("privacy=example privacy.delta=1e-9 dataset.vocabulary=20", 1),
+        slow("privacy=example privacy.seed=0 privacy.delta=1e-9 dataset.vocabulary=20", 1),
         slow("attack=label_flip", 1),
         slow(BALANCED, 1),
         slow(f"dataset.limit=1900000 {BALANCED}", 1),

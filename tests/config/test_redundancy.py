@@ -65,8 +65,8 @@ def test_a_method_gets_the_copies_and_the_clock_counts_capped_batches(cli, here)
         ("0.25 strategy=ri_sgd", "and strategy=ri_sgd both add copies"),
         ("0.25 partition=redundant", "and partition=redundant both add copies"),
         ("0.25 partition=honest_only partition.dishonest=1", "this one copies 32 and leaves out 0"),
-        ("0.25 privacy=client", "client-level privacy does not account for"),
-        ("0.25 privacy=ftrl", "client-level privacy does not account for"),
+        ("0.25 privacy=client privacy.epsilon=3", "does not cover the copies"),
+        ("0.25 privacy=ftrl privacy.epsilon=3", "does not cover the copies"),
         (f"0.25 privacy=example {PRIVATE}", "use a partition without redundancy"),
     ],
 )
@@ -85,7 +85,7 @@ def test_refusals(line, text):
 )
 def test_other_spellings_warn_of_client_level_privacy(line, warns):
     _, warnings = call_with_warnings(build_job, f"{line} redundancy=0 privacy=client {PRIVATE}")
-    assert ("epsilon does not cover copied data" in warnings) == warns
+    assert ("epsilon is inf" in warnings) == warns
 
 
 @pytest.mark.parametrize(

@@ -13,15 +13,10 @@ SMALL = ("dataset=synthetic", "model=logistic", "K=4", "H=2", "device=cpu", "che
 BEST = "checkpoint.best=${goal.metric}"
 
 
-@pytest.mark.parametrize(
-    ("strategy", "column"),
-    [
-        pytest.param("fedavg", "test_accuracy", marks=pytest.mark.slow),
-        ("ditto", "client_accuracy_mean"),
-    ],
-)
-def test_the_best_round_is_that_of_the_goal(summary, cli, strategy, column):
-    given = *SMALL, BEST, f"strategy={strategy}", "rounds=3"
+def test_the_best_round_is_that_of_the_goal(summary, cli):
+    given = *SMALL, BEST, "dataset.validation_fraction=0.1", "rounds=3"
+    assert "personalized models" in cli(*given, "strategy=ditto").refused
+    column = "validation_accuracy"
     found = summary(*given)
     rows = Path("run/metrics.csv").read_text().splitlines()
     place = rows[0].split(",").index(column)

@@ -106,7 +106,7 @@ def test_a_private_run_spends_its_budget_in_the_rounds_that_it_takes(cli, settin
 
 @pytest.mark.parametrize("settings", ["strategy=adacomm", "period=switch period.at=5"])
 def test_a_resume_keeps_the_fitted_schedule_and_its_rounds_replace_the_steps(cli, settings):
-    rows = run(cli, f"steps=100 rate=cosine goal.patience=90 {settings}")
+    rows = run(cli, f"steps=100 rate=cosine goal.patience=90 goal.metric=test_loss {settings}")
     outcome = cli("resume=run")
     assert outcome.code == 0 and " keeps " not in outcome.out
     assert cli("resume=run", f"rounds={len(rows) + 2}").code == 0
@@ -131,7 +131,7 @@ def test_a_resume_keeps_the_fitted_schedule_and_its_rounds_replace_the_steps(cli
     ],
 )
 def test_the_interval_of_evaluations_follows_the_goal(settings, every):
-    cfg = compose(f"{SMALL} rounds=5000 {settings}").cfg
+    cfg = compose(f"{SMALL} rounds=5000 dataset.validation_fraction=0.1 {settings}").cfg
     assert build(cfg).simulation.evaluate.every == cfg.evaluate.every == every
 
 

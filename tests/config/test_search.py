@@ -15,6 +15,7 @@ pytestmark = [
 GRID = (
     "-m", "model=logistic", "K=2", "H=2", "rounds=2", "hydra/sweeper=optuna",
     "hydra/sweeper/sampler=grid", "hydra.sweeper.n_jobs=1", "hydra.sweep.dir=search",
+    "dataset.validation_fraction=0.1",
 )  # fmt: skip
 METRIC = """
 class Hits:
@@ -65,10 +66,10 @@ hydra:
 @pytest.mark.parametrize(
     ("more", "column", "best"),
     [
-        pytest.param("", "test_accuracy", max, marks=pytest.mark.slow),
+        pytest.param("", "validation_accuracy", max, marks=pytest.mark.slow),
         ("goal: {metric: test_loss}", "test_loss", min),
         ("goal: {metric: test_hits}\nmetrics: {hits: {_target_: mine.Hits}}", "test_hits", max),
-        ("    direction: minimize", "test_accuracy", min),
+        ("    direction: minimize", "validation_accuracy", min),
     ],
 )
 @pytest.mark.usefixtures("no_sweep_report")

@@ -114,9 +114,9 @@ ALONE = {
     "strategy.a": "strategy=fedasync strategy.staleness=constant",
     "strategy.b": "strategy=fedasync",
     "strategy.delta": "strategy=per_fedavg",
-    "privacy.first_clip": "privacy=client",
-    "privacy.quantile": "privacy=client",
-    "privacy.clip_rate": "privacy=client",
+    "privacy.first_clip": "privacy=client privacy.seed=0",
+    "privacy.quantile": "privacy=client privacy.seed=0",
+    "privacy.clip_rate": "privacy=client privacy.seed=0",
 }
 
 

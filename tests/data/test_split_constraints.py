@@ -86,12 +86,12 @@ def test_clients_that_share_patients_are_not_tested_on_them(saved):
 def test_an_outcome_by_coin_is_not_predicted(saved, caplog):
     path = saved(visits(1000)[["patient_id", "who", "outcome"]])
     found = []
-    for group in (None, "patient_id"):
+    for group in (False, None):
         data = csv(path, group=group)
         near = KNeighborsClassifier(1).fit(data.x_train, data.y_train)
         found.append(roc_auc_score(data.y_test, near.predict(data.x_test)))
     assert found[0] > 0.95 and found[1] == pytest.approx(0.5, abs=0.1)
-    assert len(caplog.messages) == 1 and "dataset.group=patient_id keeps" in caplog.text
+    assert not caplog.messages
 
 
 def test_hospitals_that_number_their_patients_alike(saved, caplog):
@@ -151,7 +151,7 @@ def test_a_machine_sets_whole_groups_aside_and_the_server_as_many_rows(saved, tm
 )
 def test_the_latest_rows_are_tested_on(saved, form):
     frame = visits()
-    data = csv(saved(frame.assign(seen=frame.seen.dt.strftime(form))), split_by="seen")
+    data = csv(saved(frame.assign(seen=frame.seen.dt.strftime(form))), split_by="seen", group=False)
     train, test = (column(data.preparation, x, "day") for x in (data.x_train, data.x_test))
     cut = np.sort(frame.day)[-int(np.ceil(len(frame) / 5))]
     assert sorted(test) == sorted(frame.day[frame.day >= cut].astype(int))
@@ -162,7 +162,7 @@ def test_the_latest_rows_are_tested_on(saved, form):
 @pytest.mark.extended
 def test_every_set_is_later_than_those_that_come_before(saved):
     line = f"dataset.path={saved(visits())} dataset.split_by=seen dataset.validation_fraction=0.2"
-    sets = sets_of(f"{line} K=1 partition=iid evaluate.clients=true", "day")
+    sets = sets_of(f"{line} K=1 partition=iid evaluate.clients=true dataset.group=false", "day")
     days = [sets[name] for name in ("client 0", "own", "val", "test")]
     assert days[0].max() <= days[1].min() and days[1].max() < days[2].min() < days[3].min()
 
@@ -225,7 +225,7 @@ def test_each_file_has_its_own_form_of_dates(saved):
     for site, form in zip("abc", ("%m/%d/%Y", "%d/%m/%Y", "%Y%m%d"), strict=True):
         own = frame[frame.site == site]
         folder = saved(own.assign(seen=own.seen.dt.strftime(form)), f"h/{site}.csv").parent
-    data = csv(folder, split_by="seen", test_from="2021-07-01")
+    data = csv(folder, split_by="seen", test_from="2021-07-01", group=False)
     assert len(data.x_test) == (frame.seen >= "2021-07-01").sum()
     saved(frame.assign(seen=frame.seen.dt.strftime("01/%m/%Y")), "h/b.csv")
     with pytest.raises(

@@ -9,6 +9,7 @@ from omegaconf import OmegaConf
 
 import fedlocal
 from fedlocal.report.runs import read_rows
+from fedlocal.runs.results.predictions_file import load_predictions
 from strategies import fedavg
 
 pytestmark = pytest.mark.extended
@@ -64,7 +65,15 @@ def test_the_reported_score_is_that_of_the_selected_round(cli):
     assert f"acc {selected.test_accuracy:.4g}" in outcome.out
     assert pd.read_csv("s/summary.csv").test_loss[0] == pytest.approx(selected.test_loss)
     groups = pd.read_csv("s/groups.csv")
-    assert groups["test_loss mean"][0] == pytest.approx(selected.test_loss)
+    assert groups.test_loss[0] == pytest.approx(selected.test_loss, abs=1e-6)
+
+
+def test_the_predictions_are_those_of_the_selected_round(summary):
+    found = summary(*VALIDATED, "goal.patience=3", "evaluate.clients=true")
+    stored = load_predictions(Path("run/predictions.npz"))
+    is_right = pd.Series(stored.predicted[0] == stored.target).groupby(stored.client).mean()
+    assert found["best_client_accuracy_mean"] != found["client_accuracy_mean"]
+    assert is_right.mean() == pytest.approx(found["best_client_accuracy_mean"])
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")

@@ -39,7 +39,7 @@ def number_groups(column: Column) -> IntArray:
 
     groups, values = pd.factorize(uppercase_text_column(column))
     groups[groups < 0] = len(values) + np.arange((groups < 0).sum())
-    return groups.astype(np.int64)
+    return pd.factorize(groups)[0].astype(np.int64)
 
 
 def encode_group_column(column: Column) -> IntArray:

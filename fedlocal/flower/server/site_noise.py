@@ -9,14 +9,12 @@ import numpy as np
 from omegaconf import DictConfig
 
 from fedlocal.config.errors import ConfigError, instantiate_group
-from fedlocal.data.tables.public_file import read_public_column_metadata
 from fedlocal.flower.handshake import HandshakeReply
 from fedlocal.flower.noise_reports import MAX_NOISE_FACTOR, read_dp_settings_from_summary
 from fedlocal.flower.sites import Site
 from fedlocal.rounds.metrics import EPSILON
-from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.privacy.budget import check_privacy_budget, limit_rounds_to_privacy_budget
-from fedlocal.rounds.privacy.leakage import add_privacy_costs, warn_of_privacy_costs
+from fedlocal.rounds.privacy.leakage import warn_of_privacy_costs
 from fedlocal.rounds.privacy.sites import SiteAccount, SiteNoise
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.escaping import escape_control_characters
@@ -30,8 +28,8 @@ def account_for_site_dp_noise(
 ) -> Simulation:
     """Return the simulation with each site's reported DP-SGD noise in its privacy accounting.
 
-    If the run's goal is an epsilon, its rounds are limited to those that stay within it. A privacy
-    cost of the preprocessing statistics is also added, with a warning.
+    If the run's goal is an epsilon, its rounds are limited to those that stay within it. Costs
+    outside the rounds are then refused, or get a warning.
     """
     account = sim.account
     assert isinstance(account, SiteAccount)
@@ -43,15 +41,6 @@ def account_for_site_dp_noise(
             sim = limit_rounds_to_privacy_budget(
                 replace(sim, goal=instantiate_group("goal", cfg.goal))
             )
-    except ValueError as error:
-        raise ConfigError(str(error)) from error
-    source = cfg.dataset.get("preparation")
-    if source and not cfg.dataset.learnt and read_public_column_metadata(source).learnt:
-        # A site recognizes the statistics of its own table only by the file's name.
-        advice = "there is no privacy cost if they come from the rows of other people"
-        cost = PrivacyCost("the statistics in dataset.preparation", None, advice)
-        sim = add_privacy_costs(sim, [cost], bool(cfg.privacy.get("assume_public")))
-    try:
         check_privacy_budget(sim, account.budget)
     except ValueError as error:
         raise ConfigError(str(error)) from error

@@ -7,6 +7,8 @@ to the other ranks. Nothing else may store or send it.
 
 from dataclasses import replace
 
+from fedlocal.rounds.privacy.base import Privacy
+from fedlocal.rounds.privacy.example import ExamplePrivacy
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.checks import check_seed
@@ -17,15 +19,17 @@ _KEY = "privacy key"
 _OPEN_ROUNDS = "rounds without a privacy key"
 # Key in the privacy report.
 CAVEAT = "caveat"
+SIMULATION_CAVEAT = "a simulation: epsilon does not hold against anyone who knows privacy.seed"
 
 
-def add_privacy_key(sim: Simulation, seed: int | None) -> Simulation:
+def add_privacy_key(sim: Simulation, privacy: Privacy) -> Simulation:
     """Return a private run with a new secret key, or with a stated `privacy.seed` in its place.
 
     Raises:
         ValueError: A seed is stated for the sites' own data.
     """
-    if seed is None:
+    sim = replace(sim, server_adds_noise=type(privacy) is not ExamplePrivacy)
+    if (seed := privacy.seed) is None:
         return replace(sim, privacy_key=draw_secret_key())
     check_seed(seed)
     if sim.clients.here is not None:
@@ -33,8 +37,7 @@ def add_privacy_key(sim: Simulation, seed: int | None) -> Simulation:
             "privacy.seed marks a repeatable simulation, and would not protect the sites' own data;"
             " leave it out"
         )
-    caveat = "a simulation: epsilon does not hold against anyone who knows privacy.seed"
-    return _add_caveat(replace(sim, privacy_key=int(seed)), caveat)
+    return _add_caveat(replace(sim, privacy_key=int(seed)), SIMULATION_CAVEAT)
 
 
 def has_secret_key(sim: object) -> bool:

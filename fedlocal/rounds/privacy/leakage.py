@@ -5,7 +5,7 @@ prepare the run, and `list_tuning_privacy_costs` the decisions based on metrics 
 The account adds these privacy costs to that of the rounds.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from math import inf
 from typing import TYPE_CHECKING
@@ -16,6 +16,7 @@ from torch import nn
 from fedlocal.data.clients import Clients
 from fedlocal.data.loaders.flamby_heart import FITTED_STATISTICS as OF_HOSPITALS
 from fedlocal.data.loaders.vision.scaling import FITTED_STATISTICS as OF_IMAGES
+from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.privacy.sites import is_awaiting_site_noise_reports
 from fedlocal.slots.period import Period
@@ -75,7 +76,7 @@ def list_copy_privacy_costs(clients: Clients) -> Iterator[PrivacyCost]:
 
 
 def list_tuning_privacy_costs(
-    sim: "Simulation", sets_from_client_data: Sequence[str] | None
+    sim: "Simulation", is_of_clients: Mapping[str, bool]
 ) -> Iterator[PrivacyCost]:
     """Yield a privacy cost for each decision that may depend on metrics of the clients' data.
 
@@ -84,8 +85,8 @@ def list_tuning_privacy_costs(
 
     Args:
         sim: The run.
-        sets_from_client_data: Which of the sets `test` and `validation` were set aside from the
-            clients' examples; None if the origin of these sets is unknown.
+        is_of_clients: Whether the sets `test` and `validation` hold the clients' examples; a set
+            of unknown origin is absent.
     """
     goal = sim.goal
     best = sim.keep_best
@@ -94,13 +95,14 @@ def list_tuning_privacy_costs(
         settings_by_column[goal.column] = "goal.metric"
     yield from _list_step_rule_privacy_costs(sim.strategy.period)
     for column, key in settings_by_column.items():
-        examples = f"{column.partition('_')[0]} examples"
-        if sets_from_client_data is None:
+        name = column.partition("_")[0]
+        examples = f"{name} examples"
+        if name not in is_of_clients and name != EPSILON:
             remedy = "there is no privacy cost if none of these examples belongs to a client"
             yield PrivacyCost(
                 f"the choice of a round by {key}={column}, on the {examples}", None, remedy
             )
-        elif column.startswith(tuple(sets_from_client_data)):
+        elif is_of_clients.get(name):
             remedy = "examples that no client holds have no privacy cost, such as dataset.test=FILE"
             yield PrivacyCost(
                 f"the choice of a round by {key}={column}, on {examples} of the clients",

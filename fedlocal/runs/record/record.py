@@ -55,7 +55,7 @@ class RunRecord:
 
 
 def save_record(folder: Path, record: RunRecord) -> None:
-    """Write a run's record to a folder as JSON; owner-only if the run is differentially private."""
+    """Write a run's record to a folder as JSON."""
     content = {"format": FORMAT} | vars(record)
     text = json.dumps(content | {_CHECKSUM: digest_json(content)[:16]}, indent=1)
     write_atomically(folder / RECORD, text + "\n")

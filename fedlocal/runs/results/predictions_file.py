@@ -1,4 +1,4 @@
-"""The file predictions.npz: the final models' predictions for each test example."""
+"""The file predictions.npz: the final or selected models' predictions of test examples."""
 
 from pathlib import Path
 from typing import NamedTuple

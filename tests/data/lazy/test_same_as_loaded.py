@@ -47,7 +47,7 @@ OPTIONS = {
     "recorded groups": {"runtime": Vmapped(3, program="recorded"), "workers": 2},
     "full batches": {"batch_size": 0},
     "accumulated": {"accumulate": 2},
-    "private": {"privacy": fedlocal.ExamplePrivacy(noise=1.0, clip=1.0)},
+    "private": {"privacy": fedlocal.ExamplePrivacy(noise=1.0, clip=1.0, seed=0)},
     "tuned clients": {"evaluate": Evaluate(clients=True, fine_tune_steps=2, batch_size=4)},
     "flipped labels": {"attack": LabelFlip(clients=[1]), "lists_labels": True},
     "server's examples": {"mixing": FLTrust(root_examples=5), "validation": TEST},

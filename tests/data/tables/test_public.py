@@ -142,7 +142,7 @@ def moved(folder, before, after, settings):
         line = (
             f"dataset=csv dataset.path={folder}/t.csv dataset.client=site {settings} model=logistic"
             " H=1 rounds=1 batch_size=1000 lr=1 dtype=float64 device=cpu evaluate.every=2"
-            " privacy.clip=0.01 privacy.noise=1 privacy.delta=0.01"
+            " privacy.clip=0.01 privacy.noise=1 privacy.delta=0.01 privacy.seed=0"
         )
         simulation = build(compose(line).cfg).simulation
         models.append(

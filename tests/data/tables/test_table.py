@@ -188,7 +188,7 @@ def test_records_with_several_rows_are_no_input(written, caplog):
     table = read_table(written(text), target="stay", drop="ward_id")
     assert table.preparation.left_out == {
         "ward_id": "listed in drop",
-        "patient_id": "names 30 records",
+        "patient_id": "is the group column: its rows stay on one side of every split",
     }
     assert "the column sex has M and m, which seem to be the same value" in caplog.text
     # Few values are those of a place.

@@ -211,7 +211,7 @@ def test_data_and_state(deployment, superlink_like, tmp_path):
         )
         assert "cannot be written" in found["state"].text
         assert found["keys"].text == "no unknown key in node.toml"
-        assert "any app may run" in found["rules"].text
+        assert "secure aggregation not required" in found["rules"].text
         set_node(node, data="none.csv", state=str(tmp_path))
         found = failures(node)
         assert f"no local data at {node}/none.csv" in found.pop("data")

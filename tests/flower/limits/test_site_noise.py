@@ -179,7 +179,11 @@ def test_a_stop_costs_nothing_and_its_models_state_their_epsilon(lab):
     lab.use_only("west")
     stop_in_round_3(lab)
     for folder in (lab.folder, lab.model_at("west")):
-        assert read_dp_guarantee(folder / "model.safetensors") == (is_epsilon_of(2, 6, 0.4), 1e-5)
+        assert read_dp_guarantee(folder / "model.safetensors") == (
+            is_epsilon_of(2, 6, 0.4),
+            1e-5,
+            "",
+        )
     lab.run(PRIVATE)
     assert lab.summary()["epsilon"] == is_epsilon_of(2, 12, 0.4)
 

@@ -79,7 +79,7 @@ def test_sites_of_unequal_sizes_with_options(lab, overrides):
 
 def test_simulated_sites_with_noise_from_the_seed(lab):
     lab.share_data("K=4")
-    assert_as_plain(lab, "privacy=example privacy.noise=2 rounds=3", 1e-10)
+    assert_as_plain(lab, "privacy=example privacy.noise=2 privacy.seed=0 rounds=3", 1e-10)
 
 
 def test_adapters_are_masked_if_the_server_averages_their_factors(lab):

@@ -200,7 +200,7 @@ def test_the_models_of_a_stopped_private_run_state_their_privacy(lab, strategy):
     lab.share_data("dataset=digits K=3")
     lab.events[2] = (lab.folder / STOP).touch
     lab.run(f"strategy={strategy} privacy=client privacy.noise=2 evaluate.clients=false")
-    spent = pytest.approx((pd.read_csv(lab.folder / "metrics.csv")["epsilon"].iloc[-1], 1e-5))
+    spent = pytest.approx((pd.read_csv(lab.folder / "metrics.csv")["epsilon"].iloc[-1], 1e-5, ""))
     assert read_dp_guarantee(lab.folder / "model.safetensors") == spent
     at_site = read_dp_guarantee(lab.model_at("west") / "model.safetensors")
     assert at_site == (spent if strategy == "fedavg" else UNPROTECTED)

@@ -72,6 +72,41 @@ def test_the_refusal_for_a_table_writes_a_draft_that_makes_the_run_possible(cli)
     assert json.loads(Path("run/summary.json").read_text())["epsilon"] <= 3
 
 
+@pytest.mark.parametrize(
+    ("settings", "cause"),
+    [
+        ("dataset.path=./t.csv model.initial_weights=plain", "by the run on the same data"),
+        ("dataset.path=copy.csv model.initial_weights=plain", "whose origin is unknown"),
+        ("dataset.path=copy.csv dataset.preparation=plain/preparation.json", "the statistics in"),
+        ("dataset.test=t.csv checkpoint.best=test_loss", "on test examples of the clients"),
+        ("dataset.path=sites K=2 checkpoint.best=test_loss", "on test examples of the clients"),
+        ("dataset.path=sites K=2 goal.patience=1", "on validation examples of the clients"),
+    ],
+)
+def test_the_clients_rows_are_not_public_under_another_name(cli, summary, settings, cause):
+    Path("sites").mkdir()
+    files = [f"sites/{site}_{part}.csv" for site in "ab" for part in ("train", "val", "test")]
+    for seed, file in enumerate(["t.csv", *files]):
+        ages = np.random.default_rng(seed).normal(50, 9, 60)
+        pd.DataFrame({"age": ages, "outcome": np.where(ages > 50, "a", "b")}).to_csv(
+            file, index=False
+        )
+    Path("copy.csv").write_bytes(Path("t.csv").read_bytes())
+    public = {"columns": {"age": [0, 100]}, "target": {"outcome": ["a", "b"]}}
+    Path("known.json").write_text(json.dumps(public))
+    table = "dataset=csv", "dataset.path=t.csv", "K=2"
+    summary("model=logistic", "rounds=1", *table, name="plain")
+    outcome = cli(*BUDGET, *table, "dataset.preparation=known.json", *settings.split())
+    assert outcome.code == 2 and cause in outcome.err
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+def test_a_search_on_the_clients_rows_is_refused(cli):
+    search = "hydra/sweeper=optuna hydra.sweeper.n_trials=1 lr=interval(0.1,1)".split()
+    outcome = cli("-m", *BUDGET, *search, "dataset.validation_fraction=0.2")
+    assert "does not cover a search by validation_accuracy" in outcome.err
+
+
 @pytest.mark.parametrize("privacy", ["client", "example"])
 def test_the_sites_statistics_are_refused_before_any_message(tmp_path, privacy):
     lab = Lab(tmp_path)

@@ -3,6 +3,7 @@
 import base64
 import json
 import pickle
+import random
 import shutil
 import sys
 from dataclasses import dataclass, replace
@@ -24,7 +25,7 @@ from fedlocal.rounds.privacy.base import PrivateMethod
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import sample_cohort
 from fedlocal.runs.callbacks import StopAtSignal
-from fedlocal.slots.mixing import WeightedMean
+from fedlocal.slots.mixing import PrivateMean, WeightedMean
 from fedlocal.vectors import rng
 from strategies import fedavg
 from tests.support.flower.lab import Lab
@@ -39,7 +40,8 @@ RUN = "model=logistic K=20 participation=0.5 rounds=4 H=1 partition=iid"
 @dataclass(frozen=True)
 class NoisyMean(WeightedMean):
     def screen(self, state, updates, info):
-        noise = np.random.default_rng([info.seed, info.round_index]).normal(size=8)
+        generator = random.Random(f"{info.seed} {info.round_index}")
+        noise = [generator.gauss() for _ in range(8)]
         return updates._replace(changes=updates.changes + torch.tensor(noise).float()), state
 
 
@@ -156,6 +158,21 @@ def test_a_call_that_ends_before_its_first_checkpoint_is_charged(tmp_path):
     with pytest.raises(ZeroDivisionError):
         train(ClientPrivacy(), on_round=fail, **settings)
     assert train(ClientPrivacy(), **settings).privacy["rounds_charged_twice"] == 2
+
+
+def test_a_custom_mechanism_that_has_lost_its_key_is_refused(tmp_path):
+    class OwnMean(PrivateMean):
+        pass
+
+    class Own(ClientPrivacy):
+        def mean(self, cohorts, noise):
+            return OwnMean(noise=noise, expected=4, num_clients=4)
+
+    settings = {"checkpoint": fedlocal.Checkpointing(every=2), "resume": tmp_path / "a"}
+    with pytest.raises(ZeroDivisionError):
+        train(Own(), on_round=lambda run: 1 / 0, **settings)
+    with pytest.raises(ValueError, match="no checkpoint has kept its key"):
+        train(Own(), **settings)
 
 
 def test_a_job_that_ends_before_its_first_checkpoint_is_charged(cli, monkeypatch):

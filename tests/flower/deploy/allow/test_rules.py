@@ -91,7 +91,6 @@ def test_the_launcher_gets_the_folder_only_of_a_node_with_rules(deployment):
     ("text", "error"),
     [
         ("[allow]", "needs apps"),
-        ("[node-config]", "has no rules"),
         (f"[allow]\n{ANY_APP}\nleast_rows = 5", "can ignore least_rows"),
         ("allow = true", "must be a section"),
         ("[allow]\napp = []", "has no key app;"),
@@ -115,7 +114,9 @@ def test_invalid_rules(tmp_path, text, error):
 
 
 def test_an_apps_own_setting_may_be_named_like_a_rule(tmp_path, capsys):
-    (tmp_path / "node.toml").write_text("[node-config]\nsecure-aggregation = true")
+    (tmp_path / "node.toml").write_text(
+        f"[allow]\n{ANY_APP}\n[node-config]\nsecure-aggregation = true"
+    )
     assert (
         load_site_allowlist(tmp_path) is None
         and "has no effect as a rule" in capsys.readouterr().err
