@@ -94,8 +94,8 @@ def choose_selection_column(
             f"{selector} selects on validation data, and the run has none; set"
             " dataset.validation_fraction=0.1, or pass validation= to simulate. A deployment has"
             f" none, and states goal.metric={column.replace('validation', 'test')} for the server's"
-            f" dataset.test, or {column.replace('validation', 'client')}_mean for the sites' held-out"
-            " rows. A score that selects is too good"
+            f" dataset.test, or {column.replace('validation', 'client')}_mean for the sites'"
+            " held-out rows. A score that selects is too good"
         )
     return column
 
