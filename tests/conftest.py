@@ -10,6 +10,8 @@ import os
 import sys
 from contextlib import redirect_stderr, suppress
 from pathlib import Path
+from random import Random
+from types import SimpleNamespace
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # The workers of xdist then read the sources and the manual as UTF-8, also on Windows.
@@ -85,6 +87,13 @@ def freeze_survivors() -> None:
     """Keep what earlier test files have imported and cached out of garbage collection."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def seed_privacy_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a test in this process draw the same series of distinct secret keys in every session."""
+    if rng := sys.modules.get("fedlocal.vectors.rng"):
+        monkeypatch.setattr(rng, "os", SimpleNamespace(urandom=Random(0).randbytes))
 
 
 def pytest_runtest_setup() -> None:

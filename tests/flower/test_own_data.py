@@ -408,8 +408,3 @@ def test_metrics_are_measured_on_the_servers_test_set(tmp_path, machines, more):
     options = f"metrics=auroc dataset.test={paths[2]['data']} {more}"
     folder = run(tmp_path, f"{COMMON} {options} runtime=flower runtime.patience_seconds=6", paths)
     assert 0 <= read_rows(folder)[-1]["test_auroc"] <= 1
-
-
-def test_a_private_run_warns_of_its_seed(tmp_path, machines, caplog):
-    run(tmp_path, f"{COMMON} privacy=client", machines[0])
-    assert "the differential privacy noise is drawn from seed=0" in caplog.text

@@ -20,7 +20,6 @@ from fedlocal.flower.server_app import app as server_app
 from fedlocal.migrations.rules import RULES
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.ledger import load_ledger
-from fedlocal.rounds.privacy.restarts import Restart, apply_privacy_restarts
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks import MetricsFile
 from fedlocal.runs.slot_trainer import run_to_completion
@@ -66,14 +65,13 @@ def charges(summary: dict[str, Any]) -> list[tuple[int, int]]:
 def check_stored_run(summary: dict[str, Any]) -> None:
     """Compare the resumed run with one in this process, and with dp-accounting."""
     assert (summary["round"], charges(summary)) == (16, [(6, 7)])
-    sim = build(compose(PRIVATE_ON_NODES.replace("=flower", "=vmapped")).cfg).simulation
-    again = apply_privacy_restarts(sim, [Restart(**one) for one in summary["privacy"]["restarts"]])
-    expected = run_to_completion(
-        again, run_to_completion(replace(sim, rounds=6), initial_progress(sim))
-    )
+    sim = build(
+        compose(PRIVATE_ON_NODES.replace("=flower", "=vmapped privacy.seed=0")).cfg
+    ).simulation
     losses = [row["train_loss"] for row in read_rows(Path("run"))]
-    assert losses == pytest.approx([row["train_loss"] for row in expected.history], rel=1e-9)
+    assert "rounds 1 to 6 had no secret key" in summary["privacy"]["caveat"]
     first = run_to_completion(replace(sim, rounds=7), initial_progress(sim))
+    assert losses[:6] == pytest.approx([row["train_loss"] for row in first.history[:6]], rel=1e-9)
     assert losses[6] != pytest.approx(first.history[6]["train_loss"], rel=1e-4)
     steps = [0] * 6
     for record in [*first.records, *load_ledger(Path("run/ledger.npz")).records[6:]]:

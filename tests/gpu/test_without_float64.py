@@ -36,7 +36,7 @@ def trained(line, device):
         ),
         *(f"mixing={rule} partition=iid" for rule in RULES[2:]),
         *(f"mixing={rule} strategy=fedavg" for rule in RULES[:2]),
-        "privacy=client privacy.clip=adaptive",
+        "privacy=client privacy.clip=adaptive privacy.seed=0",
     ],
 )
 def test_it_gives_the_numbers_of_the_cpu(line):
@@ -48,7 +48,10 @@ def test_it_gives_the_numbers_of_the_cpu(line):
 @pytest.mark.extended
 @pytest.mark.parametrize("program", ["direct", "recorded"])
 def test_the_noise_of_private_gradients_is_drawn_in_float32(program, monkeypatch):
-    line, normal = f"privacy=example partition=iid runtime.program={program}", KeyedStream.normal
+    line, normal = (
+        f"privacy=example privacy.seed=0 partition=iid runtime.program={program}",
+        KeyedStream.normal,
+    )
     ours = trained(line, "gpu")
     monkeypatch.setattr(
         KeyedStream, "normal", lambda self, shape, _: normal(self, shape, torch.float32)

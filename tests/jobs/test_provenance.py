@@ -173,8 +173,10 @@ def test_a_private_run_restarts_under_another_commit(cli, clone, monkeypatch, ki
     if is_pulled:
         clone.pull()
     assert cli("resume=run").code == 0
-    assert read_summary("run")["privacy"].get("rounds_charged_twice", 0) == 4 * is_pulled
-    assert (read_rows(Path("run"))[killed - 1]["train_loss"] != lost) is is_pulled
+    # Before the first checkpoint, the key is lost.
+    is_restarted = is_pulled or killed < 4
+    assert read_summary("run")["privacy"].get("rounds_charged_twice", 0) == 4 * is_restarted
+    assert (read_rows(Path("run"))[killed - 1]["train_loss"] != lost) is is_restarted
 
 
 @pytest.mark.parametrize("change", ["pull", "edit", None])
@@ -182,8 +184,9 @@ def test_a_private_call_restarts_after_any_change_of_the_code(here, clone, monke
     pytest.importorskip("dp_accounting")
     space = {}
     exec(SIMULATE_PRIVATE, space)
-    whole = space["simulate"]("whole")
     kill_after(6, monkeypatch, lambda: space["simulate"]("run"))
+    shutil.copytree("run", "whole")
+    whole = space["simulate"]("whole")
     if change:
         getattr(clone, change)()
     result = space["simulate"]("run")

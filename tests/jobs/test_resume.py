@@ -247,16 +247,14 @@ def test_a_longer_run_keeps_the_schedule_of_its_first_rounds(cli, here):
 
 
 @pytest.mark.extended
-def test_a_longer_run_keeps_the_noise_that_its_epsilon_needed(cli, here):
+def test_a_longer_run_is_refused_by_its_budget(cli, here):
     pytest.importorskip("dp_accounting")
     run = "dataset=quadratic", "K=20", "participation=0.2", "privacy=client", "privacy.delta=1e-3"
     keep = "rounds=2", "privacy.epsilon=4", "checkpoint.keep=true", "hydra.run.dir=run"
     assert cli(*run, *keep).code == 0
-    noise = json.loads((here / "run/summary.json").read_text())["privacy"]["noise"]
     longer = cli("resume=run", "rounds=4")
-    assert longer.code == 0 and "run keeps privacy.rounds=2, as it did at its start" in longer.out
-    account = json.loads((here / "run/summary.json").read_text())["privacy"]
-    assert account["noise"] == noise and account["epsilon"] > 4
+    assert longer.code == 2 and "privacy.epsilon=4 does not cover 4 rounds" in longer.err
+    assert json.loads((here / "run/summary.json").read_text())["epsilon"] <= 4
 
 
 REFUSED = [

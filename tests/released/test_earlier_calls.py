@@ -72,7 +72,7 @@ def test_a_private_call_continues_only_if_it_has_a_record(name, here):
         assert result.summary()["privacy"]["restarts"] and result.history[-1]["epsilon"] <= 8
         return
     before = digests(here / "run/checkpoint")
-    with pytest.raises(ValueError, match=r"cannot be checked.*another seed, and add the epsilons"):
+    with pytest.raises(ValueError, match=r"cannot be checked.*add the epsilons"):
         simulate()
     assert digests(here / "run/checkpoint") == before
 

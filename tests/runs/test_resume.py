@@ -42,6 +42,7 @@ def train(request, cli, capsys, clone):  # noqa: F811
         )
         if is_private:
             line += f" privacy=client privacy.clip=1 privacy.noise={NOISE} privacy.delta={DELTA}"
+            line += " privacy.seed=0"
         outcome = cli(*line.split())
         if outcome.code:
             raise ValueError(outcome.refused)
@@ -53,7 +54,9 @@ def train(request, cli, capsys, clone):  # noqa: F811
                 *zip(np.split(data["x_train"], 2), np.split(data["y_train"], 2), strict=True)
             ]
         torch.manual_seed(0)
-        privacy = fedlocal.ClientPrivacy(clip=1, noise=NOISE, delta=DELTA) if is_private else None
+        privacy = (
+            fedlocal.ClientPrivacy(clip=1, noise=NOISE, delta=DELTA, seed=0) if is_private else None
+        )
         result = fedlocal.simulate(
             torch.nn.Linear(3, 2),
             clients,

@@ -106,10 +106,13 @@ EXACT = [{"strategy": s.async_local_sgd(0.1, 2)}, {"strategy": s.easgd(0.1, 2)}]
 CASES = SUMMED | GATHERED
 MORE = {name: {"strategy": strategy_of(name), "evaluate": TESTED} for name in NAMES} | {
     "client privacy": {"strategy": SCAFFOLD, "participation": 0.6}
-    | {"privacy": fedlocal.ClientPrivacy(noise=0.1, clip="adaptive")},
+    | {"privacy": fedlocal.ClientPrivacy(noise=0.1, clip="adaptive", seed=0)},
     "noise on clients": {"strategy": FEDAVG}
-    | {"privacy": fedlocal.ClientPrivacy(noise=0.1, place="clients")},
-    "example privacy": {"strategy": SCAFFOLD, "privacy": fedlocal.ExamplePrivacy(noise=1.0)},
+    | {"privacy": fedlocal.ClientPrivacy(noise=0.1, place="clients", seed=0)},
+    "example privacy": {
+        "strategy": SCAFFOLD,
+        "privacy": fedlocal.ExamplePrivacy(noise=1.0, seed=0),
+    },
     "regions": {"strategy": strategy_of("hierarchical_fedavg"), "large": True},
     "deadline": {"strategy": SCAFFOLD, "clock": fedlocal.Clock(law="exponential")}
     | {"deadline": Deadline(0.02)},

@@ -582,5 +582,5 @@ def test_the_warnings_of_a_private_run_are_not_sent(start, here, home):
     assert process.returncode == 0, output
     assert "a secret" in (here / "run/warnings.json").read_text()
     sent = b"".join(one.read_bytes() for one in (here / "run/wandb").rglob("*") if one.is_file())
-    assert b"uplink_bytes" in sent
+    assert b"epsilon" in sent
     assert b"a secret" not in sent

@@ -157,7 +157,7 @@ def _set_restart_seed(sim: Simulation, seed: int, first_round: int) -> Simulatio
     """
     strategy = sim.strategy
     if isinstance(strategy.mixing, PrivateMean):
-        strategy = replace(strategy, mixing=replace(strategy.mixing, first_round=first_round))
+        strategy = replace(strategy, mixing=replace(strategy.mixing, restart=first_round))
     return replace(sim, strategy=strategy, restart_seed=seed)
 
 

@@ -41,14 +41,14 @@ class PrivateMean(Screening, ReadsClippedSum):
         expected: Expected number of clients in a round.
         num_clients: Number of clients of the run.
         weights: Leave at "uniform": the private mean gives every client the same weight.
-        first_round: Index of the round at which the run last restarted with new noise.
+        restart: Index of the round at which the run last restarted with new noise.
     """
 
     clip: float = 1.0
     noise: float = 1.0
     expected: float = 1.0
     num_clients: int = 1
-    first_round: int = field(default=0, kw_only=True, repr=False)
+    restart: int = field(default=0, kw_only=True, repr=False)
     moves_alone: ClassVar[bool] = True
 
     @property
@@ -74,7 +74,7 @@ class PrivateMean(Screening, ReadsClippedSum):
         return draw_standard_normal(changes, info.seed, UPDATE_STREAM, info.round_index)
 
     def screen(self, state: Tree, updates: Updates, info: Round) -> tuple[Updates, Tree]:
-        info = info._replace(round_index=info.round_index - self.first_round)
+        info = info._replace(round_index=info.round_index - self.restart)
         released, state = self.rule(state, updates.changes, info)
         return Updates(released.unsqueeze(0)), state
 
@@ -114,7 +114,7 @@ class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
         quantile: gamma, the target fraction of updates that are not clipped.
         rate: eta_C, the learning rate of the clipping norm.
         weights: Leave at "uniform": the private mean gives every client the same weight.
-        first_round: As in `PrivateMean`.
+        restart: As in `PrivateMean`.
     """
 
     clip: float = 0.1
@@ -166,7 +166,7 @@ class MeanOfNoisyChanges(PrivateMean, ReadsClippedSum):
         num_clients: Number of clients of the run.
         least: Number of clients whose combined noise has the standard deviation z C.
         weights: Leave at "uniform": the private mean gives every client the same weight.
-        first_round: As in `PrivateMean`.
+        restart: As in `PrivateMean`.
     """
 
     least: int = 1
@@ -200,7 +200,7 @@ class TreeMean(PrivateMean, ReadsClippedSum):
         num_clients: Number of clients of the run.
         epoch: Number of rounds in which each client takes part at most once.
         weights: Leave at "uniform": the private mean gives every client the same weight.
-        first_round: As in `PrivateMean`.
+        restart: As in `PrivateMean`.
     """
 
     epoch: int = 1

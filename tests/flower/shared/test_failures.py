@@ -87,7 +87,7 @@ def test_a_private_run_pays_for_the_repeated_round(cli, here, forked_engines, mo
         return train(self, store, delivery, positions)
 
     monkeypatch.setattr(Node, "train", fail_once)
-    private = "strategy=fedavg", "privacy=client", "privacy.noise=2"
+    private = "strategy=fedavg", "privacy=client", "privacy.noise=2", "privacy.seed=0"
     assert cli("-m", *QUICK.split(), *private, "name=a,b", "hydra.sweep.dir=s").code == 0
     failed, whole = (json.loads(Path("s", job, "summary.json").read_text()) for job in "01")
     assert failed["privacy"]["epsilon"] > whole["privacy"]["epsilon"]

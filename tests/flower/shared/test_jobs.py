@@ -66,6 +66,7 @@ def test_every_job_equals_the_job_alone_in_any_order(sweep, engines):
 @pytest.mark.slow
 def test_private_jobs_have_their_own_accounts(sweep):
     common = "model=logistic", "strategy=fedavg", "privacy=client", "privacy.noise=2,3"
+    common += ("privacy.seed=0",)
     sweep(*common, "runtime.reuse=false", folder="alone")
     sweep(*common)
     alone, shared = (read_summaries(Path(name)) for name in ("alone", "sweep"))
@@ -217,7 +218,13 @@ def test_a_failure_stays_in_its_job(sweep, engines):
 @pytest.mark.filterwarnings("ignore")  # of the libraries that Optuna imports
 def test_a_search_and_a_resumed_sweep_share_an_engine(sweep, cli, engines):
     search = "hydra/sweeper=optuna", "hydra.sweeper.n_jobs=1", "hydra.sweeper.n_trials=2"
-    sweep("model=logistic", *search, "lr=interval(0.01,0.1)", folder="search")
+    sweep(
+        "model=logistic",
+        *search,
+        "goal.metric=train_loss",
+        "lr=interval(0.01,0.1)",
+        folder="search",
+    )
     assert len(engines) == 1 and len(read_hashes(Path("search"))) == 2
     sweep("model=logistic", "seed=0,1")
     engines.clear()

@@ -292,7 +292,7 @@ def test_checkpointing_keeps_the_bits_and_saves_memory(tmp_path):
 
 
 def test_private_steps_with_both_settings(bases):
-    privacy = fedlocal.ExamplePrivacy(noise=0.0, clip=0.01)
+    privacy = fedlocal.ExamplePrivacy(noise=0.0, clip=0.01, seed=0)
     settings = {"frozen_dtype": "bfloat16", "gradient_checkpointing": True}
     plain, saving = (tune(load(bases["gpt2"]), privacy=privacy, **one) for one in ({}, settings))
     torch.testing.assert_close(saving.params, plain.params)

@@ -183,7 +183,7 @@ def test_the_budget_ends_the_run_before_the_round_that_would_exceed_it():
 
 @pytest.mark.extended
 def test_the_account_goes_on_after_an_extension(tmp_path):
-    given = {"privacy": ClientPrivacy(clip=1, noise=1), "participation": 0.4}
+    given = {"privacy": ClientPrivacy(clip=1, noise=1, seed=0), "participation": 0.4}
     whole = simulate(PROBLEM, local_sgd(0.05, 4), 6, **given)
     keep = {"checkpoint": Checkpointing(every=2, keep=True), "resume": tmp_path}
     simulate(PROBLEM, local_sgd(0.05, 4), 4, **given, **keep)
@@ -197,11 +197,10 @@ def test_more_rounds_for_one_epsilon_name_the_way(tmp_path):
     private = ClientPrivacy(epsilon=30.0, delta=1e-3)
     given = {"resume": tmp_path, "checkpoint": Checkpointing(every=2, keep=True)}
     simulate(PROBLEM, local_sgd(0.05, 2), 2, **given, privacy=private)
-    with pytest.raises(ValueError, match=r"set privacy.rounds to the original number"):
+    with pytest.raises(ValueError, match="the budget covers no more"):
         simulate(PROBLEM, local_sgd(0.05, 2), 4, **given, privacy=private)
-    same = replace(private, rounds=2)
-    longer = simulate(PROBLEM, local_sgd(0.05, 2), 4, **given, privacy=same)
-    assert len(longer.history) == 4
+    with pytest.raises(ValueError, match="does not cover 4 rounds"):
+        simulate(PROBLEM, local_sgd(0.05, 2), 4, **given, privacy=replace(private, rounds=2))
 
 
 def test_noise_that_hides_the_clients_is_named(caplog, capsys):

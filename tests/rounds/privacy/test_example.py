@@ -66,7 +66,7 @@ def network(*between: nn.Module) -> nn.Module:
 
 def simulate(strategy: Any = None, rounds: int = 3, **options: Any) -> Any:
     settings = {"model": network(), "clients": clients(), "batch_size": 8, **options}
-    settings.setdefault("privacy", ExamplePrivacy(clip=1, noise=1, delta=1e-3))
+    settings.setdefault("privacy", ExamplePrivacy(clip=1, noise=1, delta=1e-3, seed=0))
     return fedlocal.simulate(
         settings.pop("model"),
         settings.pop("clients"),
@@ -260,7 +260,7 @@ def test_a_run_goes_on_after_an_interruption(tmp_path):
     keep = {"checkpoint": Checkpointing(every=1, keep=True), "resume": tmp_path}
     simulate(rounds=2, **keep)
     with pytest.raises(ValueError, match="another run"):
-        simulate(rounds=4, privacy=ExamplePrivacy(delta=1e-3, noise=2), **keep)
+        simulate(rounds=4, privacy=ExamplePrivacy(delta=1e-3, noise=2, seed=0), **keep)
     resumed = simulate(rounds=4, **keep)
     assert torch.equal(whole.params, resumed.params)
     assert [row["epsilon"] for row in whole.history] == [row["epsilon"] for row in resumed.history]

@@ -9,6 +9,7 @@ import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
 from stat import S_IMODE
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -73,7 +74,7 @@ def keys(monkeypatch):
         drawn.append(value := draw(count))
         return value
 
-    monkeypatch.setattr(rng, "os", type("os", (), {"urandom": record}))
+    monkeypatch.setattr(rng, "os", SimpleNamespace(urandom=record))
     return drawn
 
 
@@ -108,10 +109,39 @@ def test_the_noise_repeats_only_with_a_stated_seed(name):
 def test_the_first_and_the_last_bit_of_the_key_change_the_noise(name, monkeypatch):
     results = []
     for number in (0, 0, 1, 1 << 255):
-        fixed = type("os", (), {"urandom": lambda count, n=number: n.to_bytes(count)})
+        fixed = SimpleNamespace(urandom=number.to_bytes)
         monkeypatch.setattr(rng, "os", fixed)
         results.append(tuple(train(MECHANISMS[name]).params.tolist()))
     assert results[0] == results[1] and len({*results}) == 3
+
+
+def test_a_key_has_256_bits_of_the_operating_system(monkeypatch):
+    monkeypatch.undo()
+    monkeypatch.setattr("os.urandom", lambda count: b"\xff" * count)
+    assert rng.draw_secret_key() == 2**256 - 1
+
+
+# The norms of the parameters under 0.10.0, whose noise came from the run's seed.
+GOLDEN = {
+    "client": 2.0074109258956674,
+    "clients": 2.0206567789258574,
+    "adaptive": 0.24517045779855584,
+    "ftrl": 1.2027925216833275,
+    "example": 0.1877432524213296,
+}
+
+
+@pytest.mark.parametrize("name", GOLDEN)
+def test_the_seed_of_the_run_gives_the_golden_numbers(name):
+    x = (torch.arange(96, dtype=torch.float64) % 7 / 4).reshape(4, 8, 3)
+    model = torch.nn.Linear(3, 2).double()
+    torch.nn.init.zeros_(model.weight), torch.nn.init.zeros_(model.bias)
+    clients = [(part, (torch.arange(8) + k) % 2) for k, part in enumerate(x)]
+    result = fedlocal.simulate(
+        model, clients, fedavg(0.1, 2), 3, 4, participation=0.5, seed=3, batch_order="round",
+        privacy=replace(MECHANISMS[name], seed=3), progress=False,
+    )  # fmt: skip
+    assert float(result.params.norm()) == pytest.approx(GOLDEN[name], rel=1e-10)
 
 
 def test_the_noise_of_a_step_is_normal_and_depends_on_both_of_its_keys():

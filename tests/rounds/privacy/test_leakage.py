@@ -17,6 +17,7 @@ import fedlocal
 from fedlocal import Checkpointing, CrossEntropy, Evaluate, Goal
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
+from fedlocal.config.errors import ConfigError
 from fedlocal.config.privacy_leaks import find_pretraining_privacy_costs
 from fedlocal.data import read_table
 from fedlocal.rounds.privacy import ClientPrivacy, ExamplePrivacy
@@ -56,8 +57,8 @@ def of_table(table: Any, *overrides: str) -> Account:
     )  # fmt: skip
 
 
-def not_counted(account: Account) -> Sequence[str]:
-    return [part.what for part in account.learnt if part.epsilon is None]
+def list_choices(account: Account) -> Sequence[str]:
+    return [part.what for part in account.learnt if part.what.startswith("the choice of a round")]
 
 
 def test_a_table_that_is_scaled_by_its_own_rows_has_no_finite_price(table, caplog):
@@ -81,7 +82,7 @@ def test_one_patient_moves_the_sum_by_no_more_than_the_price_allows(table, tmp_p
     for file in (table, tmp_path / "other.csv"):
         torch.manual_seed(0)
         clients = read_table(file, client="site", preparation=known).clients
-        privacy = ClientPrivacy(clip=clip, noise=1.0, delta=DELTA)
+        privacy = ClientPrivacy(clip=clip, noise=1.0, delta=DELTA, seed=0)
         found.append(
             fedlocal.simulate(
                 nn.Linear(1, 2), clients, local_sgd(1.0, 1), 1, privacy=privacy, device="cpu"
@@ -107,15 +108,13 @@ def test_a_file_of_public_knowledge_costs_nothing(table, tmp_path, caplog):
     assert not [line for line in caplog.messages if "epsilon" in line]
 
 
-def test_noise_and_length_for_an_epsilon_are_those_of_the_rounds(table, caplog):
-    found = of_table(table, "privacy.noise=null", "privacy.epsilon=8")
-    assert found.of_rounds(3) == pytest.approx(8, rel=1e-3) and isinf(found.epsilon(3) or 0)
-    given = "goal.metric=epsilon", "goal.target=6", "rounds=50"
-    job = [f"dataset.path={table}", "dataset=csv", "dataset.client=site", *given]
-    ended = build(compose(" ".join([*PRIVATE, *job])).cfg).simulation
-    assert ended.account is not None and ended.rounds == 2
-    assert gaussian_epsilon(1.0, 2, DELTA) < 6 < gaussian_epsilon(1.0, 3, DELTA)
-    assert "epsilon is inf, and 4.85 for the rounds alone" in caplog.text
+@pytest.mark.parametrize(
+    "budget",
+    ["privacy.noise=null privacy.epsilon=8", "goal.metric=epsilon goal.target=6 rounds=50"],
+)
+def test_no_budget_covers_a_table_that_is_scaled_by_its_own_rows(table, budget):
+    with pytest.raises(ConfigError, match="does not cover means, deviations and medians"):
+        of_table(table, budget)
 
 
 def test_the_files_of_a_run_say_so(table, tmp_path):
@@ -171,19 +170,22 @@ def test_balanced_weights_of_classes_tell_how_many_there_are(caplog):
     ],
 )
 def test_choices_by_examples_of_the_clients_are_named(given, read, caplog):
-    (what,) = not_counted(account_of("K=20", *given))
+    (what,) = list_choices(account_of("K=20", *given))
     assert read in what and what.endswith("examples of the clients")
-    assert f"epsilon does not count {what}; " in caplog.text
+    assert (
+        f"for the rounds alone: it counts {what}; " in caplog.text
+        and "epsilon is inf" in caplog.text
+    )
 
 
 def test_choices_by_other_people_cost_nothing(table, tmp_path):
     rows = pd.read_csv(table)
-    rows.assign(age=rows.age + 1).to_csv(tmp_path / "others.csv", index=False)
+    rows.assign(age=rows.age + 1).drop(columns="site").to_csv(tmp_path / "others.csv", index=False)
     given = "goal.target=0.99", "checkpoint.best=test_loss"
-    assert len(not_counted(of_table(table, *given))) == 2
-    assert not not_counted(of_table(table, *given, f"dataset.test={tmp_path / 'others.csv'}"))
+    assert len(list_choices(of_table(table, *given))) == 2
+    assert not list_choices(of_table(table, *given, f"dataset.test={tmp_path / 'others.csv'}"))
     # It is reported, and decides nothing.
-    assert not not_counted(of_table(table, "goal.target=0.99", "goal.stop=false"))
+    assert not list_choices(of_table(table, "goal.target=0.99", "goal.stop=false"))
 
 
 @dataclass(frozen=True)
@@ -211,7 +213,8 @@ def test_python_does_not_know_whose_the_test_examples_are():
     x, y = torch.randn(8, 2), torch.arange(8) % 3
     found = fedlocal.simulate(
         nn.Linear(2, 3), [(x, y)] * 4, local_sgd(0.1, 1), 2, test=(x, y), device="cpu",
-        privacy=ExamplePrivacy(delta=DELTA), goal=Goal(patience=1), evaluate=Evaluate(every=1),
+        privacy=ExamplePrivacy(delta=DELTA), goal=Goal("test_accuracy", patience=1),
+        evaluate=Evaluate(every=1),
         checkpoint=Checkpointing(best="test_accuracy"),
     )  # fmt: skip
     (part,) = found.privacy["also_learnt"]

@@ -51,7 +51,7 @@ AT_4 = [Restart(4, 8, "0.5.0")]
 
 
 def simulation(settings: str):
-    return build(compose(f"{PRIVATE_LENGTH} {settings}").cfg).simulation
+    return build(compose(f"{PRIVATE_LENGTH} {settings} privacy.seed=0").cfg).simulation
 
 
 def kill_after(round_number: int, monkeypatch, call) -> None:
@@ -116,14 +116,14 @@ def test_another_seed_is_not_charged_for_the_first_rounds(resume, cli):
     assert json.loads(Path("early/summary.json").read_text())["epsilon"] == is_epsilon_of(2, 16)
 
 
-def test_a_longer_run_with_reordered_overrides_is_charged_at_its_first_noise(resume, cli):
+def test_a_run_with_reordered_overrides_is_charged_at_its_first_noise(resume, cli):
     shutil.rmtree("client/checkpoint")
-    given = f"{PRIVATE_LENGTH} {PRIVATE_RUNS['client']}".replace("rounds=16", "rounds=32").split()
+    given = f"{PRIVATE_LENGTH} {PRIVATE_RUNS['client']}".split()
     assert cli(*reversed(given), "hydra.run.dir=client").code == 0
     report = json.loads(Path("client/summary.json").read_text())["privacy"]
     assert is_epsilon_of(report["noise"], 16, 0.5).expected == pytest.approx(8, abs=0.01)
-    assert (report["rounds"], report["rounds_charged_twice"]) == (26, 6)
-    assert report["epsilon"] == is_epsilon_of(report["noise"], 32, 0.5)
+    assert (report["rounds"], report["rounds_charged_twice"]) == (10, 6)
+    assert report["epsilon"] == is_epsilon_of(report["noise"], 16, 0.5)
 
 
 def test_the_schedule_of_the_interrupted_process_counts(resume):
@@ -206,13 +206,15 @@ def test_ftrl_starts_a_new_tree_and_pays_for_the_nodes_of_both(resume, monkeypat
     "name", [pytest.param("client", marks=pytest.mark.slow), "ftrl", "example", "early"]
 )
 def test_a_second_interruption_repeats_rounds_exactly_and_costs_nothing(resume, monkeypatch, name):
-    shutil.copytree(name, "once")
-    once = resume("once")
     # Before the next checkpoint, and after it.
     for round_number in (3, 5) if name == "early" else (5, 9):
         kill_after(round_number, monkeypatch, lambda: resume(name))
         assert len(read_rows(Path(name))) == round_number
-    summary = resume(name)
+        if not Path("once").exists():
+            # The copy has the key that the restart drew.
+            shutil.copytree(name, "once")
+    once, summary = resume("once"), resume(name)
+    assert len(summary["privacy"]["restarts"]) == 1
     for key in ("params_sha256", "epsilon", "privacy"):
         assert summary[key] == once[key]
 
@@ -258,9 +260,12 @@ def test_a_run_from_python_resumes_within_its_budget(simulate, monkeypatch, capl
         True,
     )
     assert 8 >= report["epsilon"] == is_epsilon_of(report["noise"], 16)
+    assert "rounds 1 to 4 had no secret key" in report["caveat"]
     kill_after(5, monkeypatch, lambda: simulate("twice"))
-    for again in (simulate("twice"), simulate("python")):
-        assert torch.equal(again.params, result.params) and again.privacy == report
+    twice, again = simulate("twice"), simulate("python")
+    assert twice.privacy == again.privacy == report
+    # Each restart has drawn a key of its own.
+    assert torch.equal(again.params, result.params) and not torch.equal(twice.params, result.params)
 
 
 @pytest.mark.parametrize("other", [{"epsilon": 4}, {"seed": 1}, {"participation": 0.5}])

@@ -329,19 +329,15 @@ def private_project(project):
 
 
 @pytest.mark.parametrize(
-    ("entry", "privacy", "file"),
+    ("entry", "privacy"),
     [
-        ("command", PRIVATE, "run/record.json"),
-        (
-            "script",
-            "privacy=fedlocal.ClientPrivacy(clip=1, noise=9, delta=1e-3)",
-            "run/checkpoint/record.json",
-        ),
+        ("command", PRIVATE),
+        ("script", "privacy=fedlocal.ClientPrivacy(clip=1, noise=9, delta=1e-3)"),
     ],
 )
-def test_a_private_run_is_refused_after_any_edit(private_project, entry, privacy, file):
+def test_a_private_run_is_refused_after_any_edit(private_project, entry, privacy):
     assert private_project(entry, "slots", 1, privacy)[0] == ""
-    assert Path(file).stat().st_mode & 0o077 == 0
+    assert Path("run/checkpoint/state.pt").stat().st_mode & 0o077 == 0
     apply_edit(EDITS["comment"])
     assert private_project(entry, "slots", 2, privacy)[0] == ""
     apply_edit(EDITS["import in a function"])

@@ -90,7 +90,7 @@ def assert_reproduced(folder):
         "strategy=ditto",
         "strategy=fine_tuned",
         "downlink=qsgd",
-        "goal.patience=1 goal.min_change=1 evaluate.every=1",
+        "goal.metric=test_accuracy goal.patience=1 goal.min_change=1 evaluate.every=1",
         f"strategy=d_psgd {NO_NORM}",
         f"strategy=easgd {NO_NORM}",
         pytest.param(f"strategy=ifca {NO_NORM}", marks=pytest.mark.slow),
