@@ -150,6 +150,17 @@ def test_the_numbers_are_those_of_one_process(on_three_ranks, tmp_path, monkeypa
             assert_same(other[name][0], first[name][0])
 
 
+def run_with_secret_key():
+    case = {"strategy": FEDAVG, "participation": 0.6, "privacy": fedlocal.ClientPrivacy(noise=0.1)}
+    return [simulate(case).params for _ in range(2)]
+
+
+def test_rank_0_shares_a_new_secret_key_for_each_run(tmp_path):
+    (first, second), other_rank = on_ranks(2, tmp_path, run_with_secret_key)
+    assert [first.tolist(), second.tolist()] == [one.tolist() for one in other_rank]
+    assert first.tolist() != second.tolist()
+
+
 def resume_cases(names):
     """Return for each case an uninterrupted run, and one that a signal to one rank interrupts."""
 

@@ -109,6 +109,7 @@ def test_the_streams_of_a_run_never_change():
         "TRANSFORMS": 21,
         "COMPANION": 22,
         "BATCH_SEQUENCE": 23,
+        "SECOND_STEP_KEY": 24,
     }
 
 

@@ -294,7 +294,7 @@ def test_all_runs_of_a_stack_store_the_fallback(caplog):
         assert largest_difference(state, final(ragged.simulation(strategy, DIRECT))) < 1e-14
 
 
-@pytest.mark.parametrize("privacy", ["", "privacy=example privacy.noise=1"])
+@pytest.mark.parametrize("privacy", ["", "privacy=example privacy.noise=1 privacy.seed=0"])
 def test_a_node_tells_the_server_unless_the_run_is_private(tmp_path, request, privacy):
     def serve(program):
         overrides = f"K=4 H=2 rounds=2 partition=iid dtype=float64 runtime.program={program}"
