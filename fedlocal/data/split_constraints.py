@@ -9,6 +9,10 @@ import numpy as np
 from fedlocal.utils.arrays import FloatArray, IntArray
 
 
+class UnknownGroups(ValueError):
+    """A split needs a setting that says which rows belong together."""
+
+
 @dataclass(frozen=True, eq=False)
 class Ties:
     """Constraints on a train/test split: which examples stay together, and their order in time.
@@ -29,9 +33,9 @@ class Ties:
     doubt: str = ""
 
     def check_known(self) -> None:
-        """Raise ValueError if the groups are unknown; every split calls this first."""
+        """Raise UnknownGroups if the groups are unknown; every split calls this first."""
         if self.doubt:
-            raise ValueError(self.doubt)
+            raise UnknownGroups(self.doubt)
 
     @property
     def count(self) -> int:

@@ -1,6 +1,7 @@
 """One person is on one side of every split of a table."""
 
 import json
+import re
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +16,7 @@ from fedlocal.data import read_table
 from fedlocal.data.tables.identifiers import find_grouping
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.flower.client.node_build import clear_node_caches
+from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.runs.results.predictions_file import load_predictions
 from strategies import fedavg
 from tests.support.data.descriptions import describe_table
@@ -111,6 +113,24 @@ def test_another_repeated_identifier_is_refused_until_its_role_is_stated(tmp_pat
     for stated in ("group=store_id", "group=false", "drop=[store_id]", "keep=[store_id]"):
         line = f"dataset=csv dataset.path={path} dataset.{stated} {settings}"
         assert len(build(compose(line).cfg).simulation.clients) == 8
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("column", "cause"),
+    [("patient_id", "split by row, although"), ("store_id", "need a new run.*commit 8fb1f4b")],
+)
+def test_a_run_that_an_earlier_release_split_by_row_is_refused(cli, summary, column, cause):
+    write_visits("t.csv", **{column: REPEATED})
+    summary(*"dataset=csv dataset.path=t.csv dataset.group=false model=logistic rounds=1".split())
+    origin = load_origin(Path("run"))
+    origin.config["dataset"]["group"] = None
+    origin.overrides.remove("dataset.group=false")
+    versions = origin.versions | {"fedlocal": "0.10.0"}
+    save_origin(Path("run"), origin._replace(versions=versions, superseded_rules=["split_persons"]))
+    Path("run/summary.json").unlink()
+    outcome = cli("resume=run", "rounds=2")
+    assert outcome.code == 2 and re.search(cause, outcome.err)
 
 
 @pytest.mark.extended
