@@ -71,7 +71,7 @@ def test_supernode(deployment, monkeypatch):
         *("--root-certificates", f"{node}/ca.crt", "--auth-supernode-private-key"),
         *(f"{node}/node.key", "--superlink", "127.0.0.1:8000", "--host", "127.0.0.1", "--port"),
         *("9", "--node-config", "partition-id=1 num-partitions=2"),
-        *("--isolation", "process", "--launcher"),
+        *("--isolation", "process", "--launcher", str(node)),
     ]
 
 
