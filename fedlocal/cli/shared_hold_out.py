@@ -68,9 +68,8 @@ def _find_scores(cfg: DictConfig) -> _Scores:
     metric = select_value(cfg, _METRIC)
     aims = metric == _CLIENT_ACCURACY if metric else has_companion and not cfg.get("privacy")
     # Patience never selects on the clients' test examples by default.
-    has_goal = select_value(cfg, "goal.target") is not None and not select_value(
-        cfg, "goal.patience"
-    )
+    has_patience = bool(select_value(cfg, "goal.patience"))
+    has_goal = select_value(cfg, "goal.target") is not None and not has_patience
     return _Scores(
         (suits_clients or None) if stated is None else stated, aims if has_goal else None
     )

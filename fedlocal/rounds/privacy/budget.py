@@ -31,7 +31,7 @@ def check_privacy_budget(sim: Simulation, epsilon: float | None) -> None:
     budget = "the budget of goal.target" if epsilon is None else f"privacy.epsilon={epsilon:g}"
     reasons = [
         f"{cost.what}: {cost.instead}"
-        + ", which privacy.assume_public=true states" * (cost.epsilon is None)
+        + (", which privacy.assume_public=true states" if cost.epsilon is None else "")
         for cost in account.learnt
         if epsilon is not None or cost.epsilon is None or not isfinite(cost.epsilon)
     ]

@@ -18,7 +18,7 @@ EPSILON_OF_RUN = "epsilon_of_run"
 
 
 class Guarantee(NamedTuple):
-    """The (epsilon, delta) differential privacy guarantee of a model, and whom it omits."""
+    """The (epsilon, delta) differential privacy guarantee of a model, and any caveat on it."""
 
     epsilon: float
     delta: float

@@ -59,7 +59,7 @@ def assert_as_flamby(folder):
 
 
 def test_made_up_hospitals(made_up):
-    (cost,) = find_preprocessing_privacy_costs(compose([]).cfg, assert_as_flamby(made_up))
+    (cost,) = find_preprocessing_privacy_costs(compose("").cfg, assert_as_flamby(made_up))
     assert cost.epsilon == np.inf and cost.instead.startswith("dataset=heart_disease")
 
 

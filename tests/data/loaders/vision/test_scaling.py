@@ -149,7 +149,7 @@ def test_names_and_constants_override_each_other(tmp_path):
 
 def test_measured_constants_have_a_privacy_cost(tmp_path):
     dataset = loaders.npz(saved(tmp_path), normalize="standard")
-    (cost,) = find_preprocessing_privacy_costs(compose([]).cfg, dataset)
+    (cost,) = find_preprocessing_privacy_costs(compose("").cfg, dataset)
     assert cost.epsilon == np.inf and cost.instead.startswith("dataset.normalize=unit")
 
 
