@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from functools import cache
 from hashlib import sha256
 from importlib.resources import files
@@ -239,6 +239,12 @@ def add_lost_clients_rule(folder: Path, history: list[Content], summary: Content
     if not (steps and has_lost_clients(summary["config"], history, steps)):
         return summary
     return summary | {"superseded_rules": [*summary.get("superseded_rules", ()), LOST_CLIENTS_RULE]}
+
+
+def are_groups_missing(summary: Mapping[str, Any], stored_groups: Sized) -> bool:
+    """Return whether a run had groups of rows that its predictions lack, as they do up to 0.10."""
+    has_groups = bool(summary.get("config", {}).get("dataset", {}).get("group"))
+    return has_groups and not len(stored_groups)
 
 
 def list_unfinished_rules(origin: Content, record: Any) -> list[str]:

@@ -234,4 +234,4 @@ def test_a_private_attempt_without_a_checkpoint_is_refused_if_a_rule_may_concern
     (here / "run/origin.json").write_text(json.dumps(origin | {"sha256": None}))
     refusal = cli("resume=run").err
     assert "cannot be checked for a superseded rule: in float64" in refusal
-    assert "another seed, and add the epsilons" in refusal
+    assert "For a new run, add the epsilons of both runs" in refusal

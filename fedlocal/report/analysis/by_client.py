@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from fedlocal.migrations.results import are_groups_missing
 from fedlocal.report.analysis.classifier import (
     BINARY_SCORES,
     FALSE_POSITIVE_RATES,
@@ -177,8 +178,7 @@ def _pool_predictions(runs: Sequence[FinishedRun]) -> LabeledPredictions:
         groups = stored.group if len(stored.group) else np.arange(len(stored.target))
         # Folds share no group.
         groups = groups[rows] * len(runs) + len(parts)
-        if not len(stored.group) and run.summary.get("config", {}).get("dataset", {}).get("group"):
-            # Up to 0.10, a run did not store its groups.
+        if are_groups_missing(run.summary, stored.group):
             groups = NO_GROUPS
         target, predicted = stored.target[rows], stored.predicted[model, rows]
         parts.append(LabeledPredictions(target, predicted, logit, groups))

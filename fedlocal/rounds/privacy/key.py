@@ -48,7 +48,7 @@ def has_secret_key(sim: object) -> bool:
 def store_key(state: RunState, key: int | None) -> RunState:
     """Return a state that holds this key, if it is secret.
 
-    If the state has rounds but no key, an earlier release drew their noise from the run's seed.
+    Any rounds that the state has completed without a key are noted, for a caveat on epsilon.
     """
     if not isinstance(key, SecretKey):
         return state
