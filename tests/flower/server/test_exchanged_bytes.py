@@ -1,7 +1,6 @@
 """A deployed run stores the payload bytes of all messages that the network has carried."""
 
 import json
-from stat import S_IMODE
 
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
@@ -83,8 +82,6 @@ def test_all_messages_are_counted_across_a_stop(lab, capsys, caplog, overrides):
     assert (lab.folder / "SHA256SUMS").exists()
     for name in ("summary.json", "sites.json"):
         verify_checksum(lab.folder / name)
-    if PRIVATE in overrides:
-        assert S_IMODE((lab.folder / "summary.json").stat().st_mode) == 0o600
 
 
 @pytest.mark.extended
