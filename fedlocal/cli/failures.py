@@ -13,9 +13,9 @@ from fedlocal.cli.tracebacks import print_traceback
 from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.jobs.job_names import format_varying_settings
 from fedlocal.utils.busy_files import delete_file, delete_folder
+from fedlocal.utils.errors import HookError
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import is_folder_locked
-from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.launchers import get_rank
 from fedlocal.utils.memory import is_out_of_memory
 from fedlocal.utils.rank_error import RankError

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from fedlocal.utils.errors import list_causes
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.run_layout import EVENTS
 from fedlocal.utils.run_warnings import WarningLog, collect_warnings
@@ -30,19 +31,11 @@ def append_event(folder: Path | str | None, text: str) -> None:
     Nothing happens if `folder` is None or "". Write errors are ignored.
     """
     if folder:
-        # A line may hold a private run's seed, or quote a site's data.
+        # A line may quote a site's data.
         path = Path(folder, EVENTS)
         opener = partial(os.open, mode=OWNER_ONLY_MODE)
         with suppress(OSError), open(path, "a", encoding="utf-8", opener=opener) as file:
             file.write(f"{add_timestamp(text)}\n")
-
-
-def list_causes(error: BaseException) -> list[BaseException]:
-    """Return an error followed by its chain of `__cause__` errors, stopping at any cycle."""
-    causes = [error]
-    while (earlier := causes[-1].__cause__) is not None and earlier not in causes:
-        causes.append(earlier)
-    return causes
 
 
 def describe_error(error: BaseException) -> str:

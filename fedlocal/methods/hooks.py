@@ -13,7 +13,7 @@ from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.methods.rate_reads import listen_for_lr_reads
 from fedlocal.objective.network.quantized_base import QuantizedBase
 from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
-from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.errors import HookError
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.snapshot import Snapshot
 from fedlocal.utils.torch_private import count_inplace_writes

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.errors import HookError
 
 MIXED_RESULTS_MESSAGE = (
     "forward returns the loss in some calls and (output, target) in others; return the same kind of"

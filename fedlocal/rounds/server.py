@@ -22,7 +22,7 @@ from fedlocal.slots.correction.mean_drift import MeanDriftState, encode_without_
 from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.errors import HookError
 from fedlocal.vectors.shared_rows import SharedRows, unwrap_shared_rows
 from fedlocal.vectors.trees import Tree, map_rows, weighted_mean
 

@@ -10,6 +10,8 @@ from platform import libc_ver
 
 import psutil
 
+from fedlocal.utils.errors import list_causes
+
 # glibc raises its mmap threshold to the largest freed block, up to 32 MiB: smaller blocks are no
 # longer mapped separately, and up to twice that size of free memory is kept.
 LARGEST_BLOCK_BYTES = 31 << 20
@@ -75,11 +77,12 @@ def is_out_of_memory(error: BaseException) -> bool:
     # PyTorch raises a plain RuntimeError on the CPU.
     on_cpu = "can't allocate memory", "DefaultCPUAllocator: not enough memory"
     words = "out of memory", "STATUS_ALLOC_FAILED", *on_cpu
-    # A ValueError is a refusal, whose text may mention memory.
-    has_words = not isinstance(error, ValueError) and any(word in str(error) for word in words)
-    if isinstance(error, MemoryError) or has_words:
-        return True
-    return error.__cause__ is not None and is_out_of_memory(error.__cause__)
+    for cause in list_causes(error):
+        # A ValueError is a refusal, whose text may mention memory.
+        has_words = not isinstance(cause, ValueError) and any(word in str(cause) for word in words)
+        if isinstance(cause, MemoryError) or has_words:
+            return True
+    return False
 
 
 def release_freed_memory() -> None:

@@ -31,7 +31,7 @@ from fedlocal.data.lazy.structures import (
     move_and_cast_batch,
 )
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.errors import HookError
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

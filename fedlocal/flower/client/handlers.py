@@ -28,7 +28,6 @@ from fedlocal.flower.event_log import (
     append_error,
     append_event,
     capture_warnings_in_site_log,
-    list_causes,
 )
 from fedlocal.flower.handshake import (
     CODE_MISMATCH_WARNING,
@@ -75,6 +74,7 @@ from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.simulation import Simulation, find_lr_schedule_round
 from fedlocal.utils.determinism import use_cudnn_determinism
 from fedlocal.utils.device import describe_device
+from fedlocal.utils.errors import list_causes
 from fedlocal.vectors.trees import leaves
 
 _TRANSIENT_ERRORS = MemoryError, OutOfMemoryError, TimeoutError, ConnectionError

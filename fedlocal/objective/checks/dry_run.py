@@ -36,7 +36,7 @@ from fedlocal.objective.randomness.seeded_random import (
     use_seeded_global_generators,
 )
 from fedlocal.objective.widening import call_in_at_least_float32
-from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.errors import HookError
 
 # torch's error message for an image whose number of channels does not match the layer.
 CHANNEL_ERROR_PATTERN = re.compile(r"to have (\d+) channels, but got")

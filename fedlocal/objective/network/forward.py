@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from fedlocal.data.lazy.collated import LAST_READ_EXAMPLE, CollatedInputs
 from fedlocal.objective.widening import MIXED_RESULTS_MESSAGE, is_precomputed_loss
-from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.errors import HookError
 from fedlocal.vectors.global_rng import use_torch_seed_for_other_rngs
 
 FORWARD_ADVICE = (

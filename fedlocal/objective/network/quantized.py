@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.lazy.structures import iterate_leaf_values
-from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.errors import HookError
 from fedlocal.utils.torch_private import build_storage_sharing_memo
 
 # Attribute of a module that has the hook of `register_quantized_load_hook`.

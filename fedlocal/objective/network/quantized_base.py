@@ -8,7 +8,7 @@ from fedlocal.objective.network.quantized import (
     is_quantized,
     list_quantization_tensors,
 )
-from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.errors import HookError
 
 
 class QuantizedBase:

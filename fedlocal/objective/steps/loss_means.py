@@ -8,7 +8,7 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
-from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.errors import HookError
 
 _DIVISIONS = ("div", "div_", "divide", "true_divide", "__truediv__", "__itruediv__")
 # Functions that keep a divisor from being 0, and conversions of their results.

@@ -16,7 +16,7 @@ from torch import Tensor
 from fedlocal.data.lazy.structures import is_array, map_dataclass_fields, map_nested_values
 from fedlocal.objective.steps.accumulation import split_evenly
 from fedlocal.objective.steps.loss_means import LossDivisorTracker, MeanTerm
-from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.errors import HookError
 from fedlocal.utils.run_warnings import get_logger, log_warning_once
 
 log = get_logger(__name__)

@@ -11,7 +11,7 @@ from fedlocal.objective.accuracy import convert_targets_to_labels
 from fedlocal.objective.class_criteria import TORCH_IGNORE_INDEX
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.rounds.evaluations.extra_metrics import Scores
-from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.errors import HookError
 
 
 class RaggedBatchConcatenator:

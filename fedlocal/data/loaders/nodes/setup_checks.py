@@ -6,6 +6,7 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.nodes.node_dataset import has_float_x_and_scalar_y
 from fedlocal.data.tables.columns import BadCell
+from fedlocal.utils.errors import list_causes
 
 # Note on every error in loading a machine's local data.
 LOADING_ERROR_NOTE = "while loading this site's data"
@@ -28,9 +29,7 @@ class OwnTableError(ValueError):
     def location(self) -> str:
         """Line and column of the error, as far as they are known."""
         line = re.search(r", line \d+", str(self))
-        cell = self.__cause__
-        while cell is not None and not isinstance(cell, BadCell):
-            cell = cell.__cause__
+        cell = next((cause for cause in list_causes(self) if isinstance(cause, BadCell)), None)
         return (line[0] if line else "") + ("" if cell is None else f", column {cell.column}")
 
 
