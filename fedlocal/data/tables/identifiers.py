@@ -75,7 +75,7 @@ def find_identifier_columns(frames: Sequence[Frame], columns: Sequence[str]) -> 
 
 
 class Grouping(NamedTuple):
-    """What the identifiers of a table say about its groups of rows.
+    """The group column of a table, or the reason why it is unknown.
 
     Attributes:
         column: The identifier of persons who have several rows; None if there is not exactly one.

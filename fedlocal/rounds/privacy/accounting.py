@@ -52,7 +52,7 @@ class Cohorts(ABC):
 
     num_clients: int
     participation: float
-    # Whether epsilon holds against an observer who knows the cohorts.
+    # True if epsilon holds against an observer who knows the cohorts.
     are_known: ClassVar[bool] = False
 
     @property

@@ -130,7 +130,8 @@ def add_privacy_costs(
     """Return the run with these costs in its account; `assumes_public` drops the unverified."""
     if (account := sim.account) is None:
         return sim
-    learnt, assumed = [*account.learnt], [*account.facts.get(_ASSUMED_PUBLIC, ())]
+    learnt = [*account.learnt]
+    assumed = [*account.facts.get(_ASSUMED_PUBLIC, ())]
     for cost in costs:
         if assumes_public and cost.epsilon is None:
             assumed.append(cost.what)
