@@ -7,7 +7,6 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
@@ -121,22 +120,18 @@ def _broadcast_resume_arguments(command_line: list[str], may_be_standalone: bool
     ]
 
 
-@contextmanager
-def synced_config_and_preprocessing(
-    cfg: DictConfig, original_config: Mapping[str, Any], preprocessing_file: Path | None
-) -> Iterator[Path | None]:
-    """Give all ranks a resumed run's settings and preprocessing file, as a context manager.
+def broadcast_restored_settings(
+    cfg: DictConfig, original_config: Mapping[str, Any], preprocessing: str | None
+) -> str | None:
+    """Give all ranks a resumed run's settings, and return its table preprocessing.
 
-    Rank 0 has restored both from the run's folder, and broadcasts them on entry.
+    Rank 0 has restored both from the run's folder.
 
     Args:
         cfg: This rank's configuration, in which only the restored keys are changed, in place.
         original_config: The configuration, with interpolations unresolved, before anything was
             restored.
-        preprocessing_file: On rank 0, the file with the resumed run's table preprocessing, if any.
-
-    Yields:
-        That file on rank 0, and a temporary copy of it on the other ranks.
+        preprocessing: On rank 0, the resumed run's table preprocessing as JSON, if any.
     """
     from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
     from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, join_process_group
@@ -147,18 +142,13 @@ def synced_config_and_preprocessing(
     except ValueError as error:
         raise ConfigError(str(error)) from error
     after: Any = OmegaConf.to_container(cfg, resolve=False)
-    original_config, after, content = broadcast_from_rank_zero(
-        (original_config, after, preprocessing_file and preprocessing_file.read_bytes())
+    original_config, after, preprocessing = broadcast_from_rank_zero(
+        (original_config, after, preprocessing)
     )
     if get_rank():
         with open_dict(cfg):
             _apply_config_changes(cfg, original_config, after)
-    if get_rank() == 0 or content is None:
-        yield preprocessing_file
-        return
-    with TemporaryDirectory(prefix="fedlocal-") as folder:
-        (copy := Path(folder, "reading.json")).write_bytes(content)
-        yield copy
+    return preprocessing
 
 
 def _apply_config_changes(

@@ -7,7 +7,6 @@ from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
-from pathlib import Path
 from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
@@ -68,14 +67,14 @@ def cache_datasets_across_jobs() -> Iterator[None]:
 
 def build_dataset(
     cfg: DictConfig,
-    preprocessing_file: Path | None = None,
+    preprocessing: str | None = None,
     data_function: DataFunction | None = None,
 ) -> Dataset:
     """Load the dataset of `cfg.dataset`, and split off a validation set if one is configured.
 
     Args:
         cfg: The configuration of the run.
-        preprocessing_file: When a run on tabular data is resumed, its saved preprocessing.
+        preprocessing: When a run on tabular data is resumed, its saved preprocessing as JSON.
         data_function: The user's own dataset loader, if the job has imported it already.
     """
     if data_function is None and has_custom_dataset_loader(cfg.dataset):
@@ -83,11 +82,11 @@ def build_dataset(
     cache = _dataset_cache.get()
     # Datasets of users may keep a state.
     if (
-        preprocessing_file is not None
+        preprocessing is not None
         or cache is None
         or not str(cfg.dataset._target_).startswith("fedlocal.data.")
     ):
-        return _load_and_split_dataset(cfg, preprocessing_file, data_function)
+        return _load_and_split_dataset(cfg, preprocessing, data_function)
     key = OmegaConf.to_yaml(cfg.dataset, resolve=True)
     if key not in cache:
         cache.clear()
@@ -111,7 +110,7 @@ def _load_once(cache: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset:
 def load_data_and_fill_settings(
     cfg: DictConfig,
     unset_keys: Collection[str],
-    preprocessing_file: Path | None,
+    preprocessing: str | None,
     data_function: DataFunction | None,
 ) -> tuple[Dataset, str]:
     """Load the dataset, and set the client count `K` and the partition from its client ids.
@@ -121,7 +120,7 @@ def load_data_and_fill_settings(
     Args:
         cfg: The configuration of the run; changed in place.
         unset_keys: Those of "K" and "partition" that the user left for the data to decide.
-        preprocessing_file: When a run on tabular data is resumed, its saved preprocessing.
+        preprocessing: When a run on tabular data is resumed, its saved preprocessing as JSON.
         data_function: The user's own dataset loader, if the job has imported it already.
 
     Returns:
@@ -129,10 +128,10 @@ def load_data_and_fill_settings(
     """
     initial_settings = _format_dataset_settings(cfg)
     with temporary_default_client_count(cfg) if initial_settings is None else nullcontext():
-        dataset = build_dataset(cfg, preprocessing_file, data_function)
+        dataset = build_dataset(cfg, preprocessing, data_function)
     advice = fill_data_derived_settings(cfg, unset_keys, dataset)
     if _format_dataset_settings(cfg) != initial_settings:
-        dataset = build_dataset(cfg, preprocessing_file, data_function)
+        dataset = build_dataset(cfg, preprocessing, data_function)
     return dataset, advice
 
 
@@ -150,7 +149,7 @@ def _format_dataset_settings(cfg: DictConfig) -> str | None:
 
 def _load_and_split_dataset(
     cfg: DictConfig,
-    preprocessing_file: Path | None = None,
+    preprocessing: str | None = None,
     data_function: DataFunction | None = None,
 ) -> Dataset:
     """Load the dataset without a cache, and apply the configured splits and size limits.
@@ -160,16 +159,17 @@ def _load_and_split_dataset(
 
     Args:
         cfg: The configuration of the run.
-        preprocessing_file: When a run on tabular data is resumed, its saved preprocessing.
+        preprocessing: When a run on tabular data is resumed, its saved preprocessing as JSON.
         data_function: The user's own dataset loader; None for a built-in dataset.
     """
     # The copy keeps its parent: a dataset may refer to the rest of the configuration.
     group = deepcopy(cfg.dataset)
     options = select_generic_dataset_options(cfg.dataset)
     fraction = group[VALIDATION_FRACTION_KEY]
-    if preprocessing_file is not None:
+    if preprocessing is not None:
         with open_dict(group):
-            group.stored = str(preprocessing_file).replace("${", "\\${")
+            # JSON may write any character by its code, and "${" would begin an interpolation.
+            group.stored = preprocessing.replace("$", "\\u0024")
     test_part = choose_test_fold_or_client(cfg)
     limit = options.get("limit")
     train_limit = options.get("train_limit")

@@ -96,7 +96,7 @@ def test_text_csv(tmp_path):
 
 @pytest.mark.extended
 def test_a_folder_of_tables_and_the_runs_that_read_it(tmp_path, caplog):
-    folder, stored = tmp_path / "sites", tmp_path / "preparation.json"
+    folder = tmp_path / "sites"
     folder.mkdir()
     for at, name in enumerate(SPELLINGS):
         (folder / f"{name}.csv").write_text(f"size,label\n{at}.5,0\n0.25,1\n")
@@ -106,10 +106,9 @@ def test_a_folder_of_tables_and_the_runs_that_read_it(tmp_path, caplog):
     assert found.client_ids.tolist() == found.test_client_ids.tolist() == [0] * 2 + [1] * 10
     assert f"files with the same name are one client: {NAME}" in caplog.text
     content = json.loads(found.preparation.to_json())
-    stored.write_text(json.dumps(content))
-    assert csv(folder, stored=str(stored)).client_names == ("Bern", NAME)
+    assert csv(folder, stored=json.dumps(content)).client_names == ("Bern", NAME)
     # A stored layout without an owner keeps its file a client of its own.
     for layout in content["layouts"].values():
         layout.pop("owner", None)
-    stored.write_text(json.dumps(content))
-    assert len(csv(folder, stored=str(stored)).client_names or ()) == len({*folder.iterdir()})
+    names = csv(folder, stored=json.dumps(content)).client_names
+    assert len(names or ()) == len({*folder.iterdir()})

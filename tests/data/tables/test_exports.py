@@ -201,5 +201,4 @@ def test_a_stored_reading_gives_the_same_where_files_differ_in_a_type(saved, tmp
     saved(BASE.assign(dose=["5 mg", "10 mg"] * 30), "h/a.csv")
     folder = saved(BASE[::-1].assign(dose=["5 mg", "much"] * 30), "h/b.csv").parent
     first = csv(folder, "outcome")
-    (tmp_path / "p.json").write_text(first.preparation.to_json())
-    assert csv(folder, "outcome", stored=str(tmp_path / "p.json")).x_train.equal(first.x_train)
+    assert csv(folder, "outcome", stored=first.preparation.to_json()).x_train.equal(first.x_train)
