@@ -33,8 +33,7 @@ from fedlocal.flower.records import (
 )
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
-from fedlocal.rounds.privacy.key import has_secret_key
-from fedlocal.rounds.privacy.sites import SiteAccount
+from fedlocal.rounds.privacy.key import has_node_noise
 from fedlocal.rounds.run_state import Upload
 from fedlocal.rounds.simulation import find_lr_schedule_round
 from fedlocal.vectors.trees import take
@@ -70,9 +69,7 @@ class StrategyResponder(Responder):
     def _get_node_of_attempt(self, task: SiteTask) -> Node:
         """Return the node, reseeded after a restart, and for each run that uses its key."""
         seed = read_restart_seed(task.message.content)
-        sim = self.node.sim
-        uses_key = has_secret_key(sim) and not isinstance(sim.account, SiteAccount)
-        if seed is None and not (uses_key and sim.objective.private is not None):
+        if seed is None and not has_node_noise(self.node.sim):
             return self.node
         return get_reseeded_node(self.node, task.request.run, seed)
 

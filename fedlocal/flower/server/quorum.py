@@ -31,8 +31,9 @@ from fedlocal.flower.server.round_requests import (
 from fedlocal.flower.server.site_activity import count_update, track_open_requests
 from fedlocal.flower.server.site_registry import MAX_POLL_SECONDS, SiteRegistry
 from fedlocal.flower.sites import format_site_names
-from fedlocal.flower.transport import send_and_stream_replies
+from fedlocal.flower.transport import NodesMissing, send_and_stream_replies
 from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.trace_status import TraceStatus
 from fedlocal.utils.arrays import IntArray
@@ -49,6 +50,10 @@ MAX_RETRY_SECONDS = 30.0
 
 # Returns the contents of the messages that carry requests, both by partition.
 RequestWriter = Callable[[dict[int, Request]], dict[int, RecordDict]]
+
+
+class RestartNeeded(NodesMissing):
+    """A node would compute a round again with new noise, which only a restart of the run counts."""
 
 
 class _ReplyDecodingState(NamedTuple):
@@ -202,6 +207,7 @@ def send_requests_once(
     Raises:
         BudgetSpent: The privacy budget of the run or of a site does not cover the requests.
         ConfigError: A site declines its request.
+        RestartNeeded: A request is repeated, and the privacy account would not count it.
     """
     if not requests:
         return {}
@@ -229,6 +235,8 @@ def send_requests_once(
         )
     if record is not None:
         record.charge(plans)
+    elif message_type == "train":
+        _record_noisy_rounds(registry, plans)
     contents = {p: finalize_request(registry, serialized_requests[p]) for p in requests}
     group = str(next(iter(requests.values())).plan.round_index)
     replies = dict[int, RecordDict]()
@@ -253,8 +261,11 @@ def send_requests_once(
             for arrays in content.array_records.values():
                 arrays.clear()
     for partition, content in replies.items():
-        if read_refusal_cause(content) in SITE_CHANGE_CAUSES:
+        cause = read_refusal_cause(content)
+        if cause in SITE_CHANGE_CAUSES:
             registry.require_handshake(partition)
+        if cause in CAUSES_BEFORE_COMPUTING and registry.noisy_rounds:
+            registry.noisy_rounds.pop(partition, None)
     if record is not None:
         record.refund(
             {
@@ -267,6 +278,20 @@ def send_requests_once(
     registry.save()
     raise_if_request_declined(registry, replies)
     return replies
+
+
+def _record_noisy_rounds(registry: SiteRegistry, plans: dict[int, RoundPlan]) -> None:
+    """Note the rounds that nodes are asked to compute; raise RestartNeeded if one is repeated."""
+    if (computed := registry.noisy_rounds) is None:
+        return
+    asked = {p: plan.round_index for p, plan in plans.items() if len(plan.members)}
+    if repeated := sorted(asked.items() & computed.items()):
+        sites = format_site_names(registry.sites[p] for p, _ in repeated)
+        raise RestartNeeded(
+            f"round {repeated[0][1] + 1} has no usable reply of {sites}, and every attempt costs"
+            " privacy; remove the cause in the warnings above, then repeat the command"
+        )
+    computed |= asked
 
 
 def _stream_site_replies(

@@ -87,6 +87,8 @@ class SiteRegistry:
         greetings: The latest handshake of each site that has a node, by partition id.
         lost: Partition ids of the sites that have left a run with secure aggregation for good.
         step_record: Counts the DP-SGD steps requested of the sites; None unless they add DP noise.
+        noisy_rounds: The last round that each node may have computed in this attempt, by partition
+            id; None unless the nodes add secret noise and have no `step_record`.
         faults: Decides whether the fault of a site stops the run.
         exchanged: The payload bytes of all messages to and from the nodes.
         activity: The sites' updates and open requests.
@@ -106,6 +108,7 @@ class SiteRegistry:
     greetings: dict[int, HandshakeReply] = field(default_factory=dict, init=False)
     lost: set[int] = field(default_factory=set, init=False)
     step_record: StepRecord | None = field(default=None, init=False)
+    noisy_rounds: dict[int, int] | None = field(default=None, init=False)
     faults: SiteFaultPolicy = field(default_factory=SiteFaultPolicy, init=False)
     exchanged: PayloadCount = field(default_factory=PayloadCount, init=False)
     activity: SiteActivity = field(default_factory=SiteActivity, init=False)

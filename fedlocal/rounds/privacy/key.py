@@ -5,10 +5,13 @@ a run holds the key with which it began: a checkpoint stores both atomically, an
 to the other ranks. Nothing else may store or send it.
 """
 
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 from fedlocal.rounds.privacy.base import Privacy
 from fedlocal.rounds.privacy.example import ExamplePrivacy
+from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.checks import check_seed
@@ -45,6 +48,16 @@ def has_secret_key(sim: object) -> bool:
     return isinstance(sim, Simulation) and isinstance(sim.privacy_key, SecretKey)
 
 
+def has_node_noise(sim: object) -> bool:
+    """Return whether nodes draw DP-SGD's noise from their keys, and no `SiteAccount` counts it."""
+    return (
+        isinstance(sim, Simulation)
+        and has_secret_key(sim)
+        and sim.objective.private is not None
+        and not isinstance(sim.account, SiteAccount)
+    )
+
+
 def store_key(state: RunState, key: int | None) -> RunState:
     """Return a state that holds this key, if it is secret.
 
@@ -69,13 +82,18 @@ def restore_key(sim: Simulation, state: RunState) -> Simulation:
         return sim
     extensions = dict(state.extensions)
     sim = replace(sim, privacy_key=SecretKey(extensions[_KEY], 16))
-    if count := extensions.get(_OPEN_ROUNDS):
-        caveat = (
-            f"rounds 1 to {count} had no secret key: epsilon does not hold against anyone who knows"
-            " or guesses the run's seed"
-        )
-        return _add_caveat(sim, caveat)
-    return sim
+    caveat = describe_open_rounds(extensions, state.round_index)
+    return _add_caveat(sim, caveat) if caveat else sim
+
+
+def describe_open_rounds(extensions: Mapping[str, Any], rounds: int) -> str:
+    """Return the caveat on those of a state's rounds that had no secret key; "" if all had one."""
+    if not (count := extensions.get(_OPEN_ROUNDS, 0) if _KEY in extensions else rounds):
+        return ""
+    return (
+        f"rounds 1 to {count} had no secret key: epsilon does not hold against anyone who knows or"
+        " guesses the run's seed"
+    )
 
 
 def _add_caveat(sim: Simulation, caveat: str) -> Simulation:

@@ -86,19 +86,42 @@ def test_a_round_needs_no_site_without_a_sampled_client(lab):
     assert lab.down and lab.weights() == expected
 
 
-def test_a_reply_that_is_lost_changes_no_bit(lab):
-    overrides = "rounds=3 strategy=scaffold downlink=topk uplink=topk"
+def lose_replies(lab, count):
+    """Lose the first replies in round 2, after their nodes have computed them."""
     lost = []
 
-    def lose_one(message):
-        if message.metadata.reply_to_message_id and message.metadata.group_id == "1" and not lost:
+    def carry(message):
+        metadata = message.metadata
+        if metadata.reply_to_message_id and metadata.group_id == "1" and len(lost) < count:
             lost.append(message)
             return ()
         return (message,)
 
-    lab.carry = lose_one
+    lab.carry = carry
+    return lost
+
+
+def test_a_reply_that_is_lost_changes_no_bit(lab):
+    overrides = "rounds=3 strategy=scaffold downlink=topk uplink=topk"
+    lost = lose_replies(lab, 1)
     lab.run(overrides)
     assert lost and lab.answered() == [3] * 3 and lab.weights() == lab.undisturbed(overrides)
+
+
+@pytest.mark.parametrize("lost", [1, 4])
+def test_a_request_that_a_node_computes_again_is_charged(lab, lost):
+    lab.simulate_clients()
+    private = "privacy=example privacy.noise=2 privacy.delta=1e-6"
+    lose_replies(lab, lost)
+    if lost > len(lab.names):
+        with pytest.raises(NodesMissing, match="round 2 has no usable reply of site north"):
+            lab.run(f"rounds=3 {private}")
+    lab.run(f"rounds=3 {private}")
+    summary, repeats = lab.summary(), 1 + lost // len(lab.names)
+    assert summary["round"] == 3 and summary["privacy"]["rounds_charged_twice"] == repeats
+    lab.folder = lab.home / "runs/longer"
+    lab.run(f"rounds={3 + repeats} {private}")
+    assert summary["epsilon"] == pytest.approx(lab.summary()["epsilon"], rel=1e-9)
 
 
 def test_only_min_nodes_resets_a_lost_residual(lab):
