@@ -16,6 +16,7 @@ from fedlocal.migrations.weights import (
     compute_flat_weights,
     find_buffer_names,
     get_flat_buffers,
+    get_state,
     has_flat_weights,
     read_method_weights,
 )
@@ -23,6 +24,7 @@ from fedlocal.objective.checks.batch_checks import list_running_statistic_names
 from fedlocal.objective.network.model import split_shared_and_personal
 from fedlocal.objective.options import ModelOptions
 from fedlocal.objective.training_copy import copy_model_for_training
+from fedlocal.rounds.run_state import RunState
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint, read_checkpoint_file
 from fedlocal.runs.checkpoints.global_weights import select_state_dict_entries
 from fedlocal.runs.checkpoints.journal import join_history
@@ -74,6 +76,13 @@ class StoredWeights:
     def history(self) -> list[dict[str, Any]]:
         """A row of metrics for each round up to the checkpoint."""
         return join_history(self.content["entries"])
+
+    @property
+    def extensions(self) -> Mapping[str, Any]:
+        """The plain states of a strategy's extensions, by name."""
+        _, fields = get_state(self.content)
+        kind, states = dict(zip(RunState._fields, fields, strict=False)).get("extensions", ("", ()))
+        return states if kind == "dict" else {}
 
     @property
     def needs_model(self) -> bool:

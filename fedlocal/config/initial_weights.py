@@ -15,11 +15,19 @@ from fedlocal.data.pixels import Pixels
 from fedlocal.migrations import upgrade
 from fedlocal.migrations.settings import list_image_keys
 from fedlocal.rounds.metrics import EPSILON
-from fedlocal.rounds.privacy.key import SIMULATION_CAVEAT
+from fedlocal.rounds.privacy.key import describe_open_rounds
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
 from fedlocal.runs.results.model_privacy import Guarantee
 from fedlocal.utils.reading import read_json, wrap_parse_errors
-from fedlocal.utils.run_layout import CHECKPOINT, IMAGE_FORMAT, LEDGER, MODEL, STATE, SUMMARY
+from fedlocal.utils.run_layout import (
+    CHECKPOINT,
+    IMAGE_FORMAT,
+    LEDGER,
+    MODEL,
+    REQUESTED_STEPS,
+    STATE,
+    SUMMARY,
+)
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -88,7 +96,8 @@ def read_checkpoint_guarantee(folder: Path) -> Guarantee | None:
         return None
     # Only an evaluation records the epsilon, and only the command its delta.
     epsilon, delta = last_row[EPSILON], _get_setting(stored.config, "privacy.delta")
-    caveat = "" if _get_setting(stored.config, "privacy.seed") is None else SIMULATION_CAVEAT
+    has_site_noise = (folder / REQUESTED_STEPS).exists()
+    caveat = "" if has_site_noise else describe_open_rounds(stored.extensions, last_row["round"])
     return Guarantee(inf, 0.0) if None in (epsilon, delta) else Guarantee(epsilon, delta, caveat)
 
 

@@ -72,6 +72,19 @@ def _mark_incomparable_recipe(summary: Content) -> Content:
     return summary | {"published": {"incomparable": [reason]} | published}
 
 
+def _add_seed_caveat(privacy: Content) -> Content:
+    """Up to 0.10, the noise came from the run's seed, unless the sites added it to their data."""
+    caveat = "epsilon does not hold against anyone who knows or guesses the run's seed"
+    return privacy if privacy.get("sites") else privacy | {"caveat": caveat}
+
+
+def _add_seed_caveat_to_summary(summary: Content) -> Content:
+    # A summary of `Result.save` has no versions, and no format by which to tell its release.
+    if not (summary.get("privacy") and "versions" in summary):
+        return summary
+    return summary | {"privacy": _add_seed_caveat(summary["privacy"])}
+
+
 def _move_history(checkpoint: Content) -> Content:
     """Give format 1, which shares its missing number with format 2, a history and records."""
     import torch
@@ -310,6 +323,8 @@ STEPS = (
     ),
     ("ledger", 8, lambda ledger: ledger | {"gradients": 1}),
     ("summary", 6, _mark_incomparable_recipe),
+    ("summary", 8, _add_seed_caveat_to_summary),
+    ("guarantee", 8, _add_seed_caveat),
     ("checkpoint", 8, _move_history),
     ("checkpoint", 8, _form_journal_entry),
     # `weights.py` finds them when they are asked for.

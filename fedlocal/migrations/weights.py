@@ -32,19 +32,20 @@ _ADDED_MEMORIES = (
 _LENGTH_KEYS = ("context", "length", "sequence_length")
 
 
-def _get_state(checkpoint: Content) -> list[Any]:
+def get_state(checkpoint: Content) -> list[Any]:
+    """Return the kind and the fields of the run's state."""
     _, (_, (_, progress)) = checkpoint["checkpoint"]
     return progress[0]
 
 
 def has_flat_weights(checkpoint: Content) -> bool:
     """Return whether the checkpoint is that of a strategy, and not of a `Method`."""
-    return _get_state(checkpoint)[0] != "fedlocal:MethodState"
+    return get_state(checkpoint)[0] != "fedlocal:MethodState"
 
 
 def read_method_weights(checkpoint: Content) -> "dict[str, Tensor]":
     """Return the tensors of a `Method`'s `server.model` by name, without the constants."""
-    _, (_, (_, (structure, (_, tensors))), *_) = _get_state(checkpoint)
+    _, (_, (_, (structure, (_, tensors))), *_) = get_state(checkpoint)
     objects = parse_method_state(structure)["objects"]
     values = dict(objects[0][1]) if objects and objects[0] and objects[0][0] == "dict" else {}
     entries = values["tensors"][1] if "tensors" in values else ()
@@ -61,7 +62,7 @@ def compute_flat_weights(checkpoint: Content, config: Content) -> "Tensor | None
         checkpoint: The upgraded checkpoint.
         config: The configuration of its run; {} for a call of `simulate`.
     """
-    _, (_, _, (_, server), (clients_kind, clients), *_) = _get_state(checkpoint)
+    _, (_, _, (_, server), (clients_kind, clients), *_) = get_state(checkpoint)
     strategy = config.get("strategy") or {}
     anchor, mixing = _expand_rows(server[0]), server[3]
     kind, fields = mixing if isinstance(mixing, list) else ("", [])
@@ -121,7 +122,7 @@ def _average_memories(fresh: Any, blocks: Any, block: Any, row: Any) -> "Tensor"
 
 def get_flat_buffers(checkpoint: Content) -> "Tensor | None":
     """Return the buffers [B] that a strategy's server has averaged; None if there are none."""
-    _, (_, _, (_, server), *_) = _get_state(checkpoint)
+    _, (_, _, (_, server), *_) = get_state(checkpoint)
     return server[6] if server[6:] and not isinstance(server[6], list) else None
 
 

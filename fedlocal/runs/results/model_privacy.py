@@ -9,10 +9,13 @@ from typing import Any, NamedTuple
 
 from safetensors import safe_open
 
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.reading import wrap_parse_errors
+from fedlocal.utils.run_layout import REQUESTED_STEPS
 
 METADATA_KEYS = ("fedlocal_epsilon", "fedlocal_delta")
 _CAVEAT_KEY = "fedlocal_caveat"
+_FORMAT_KEY = "fedlocal_format"
 # Key in the privacy report of the best round, whose choice depends on the later rounds too.
 EPSILON_OF_RUN = "epsilon_of_run"
 
@@ -54,7 +57,7 @@ def write_dp_guarantee(model_file: Path, guarantee: Guarantee | None) -> None:
         header_length = int.from_bytes(source.read(8), "little")
         tensors = json.loads(source.read(header_length))
         # Transformers refuses metadata without a format.
-        metadata = {"format": "pt"} | tensors.pop("__metadata__", {})
+        metadata = {"format": "pt"} | tensors.pop("__metadata__", {}) | {_FORMAT_KEY: str(FORMAT)}
         metadata |= zip(METADATA_KEYS, map(str, guarantee[:2]), strict=True)
         metadata |= {_CAVEAT_KEY: guarantee.caveat} if guarantee.caveat else {}
         header = json.dumps({"__metadata__": dict(sorted(metadata.items()))} | tensors).encode()
@@ -82,4 +85,9 @@ def read_dp_guarantee(path: Path) -> Guarantee | None:
         epsilon, delta = (float(metadata[key]) for key in METADATA_KEYS)
         if not (epsilon >= 0 and delta >= 0):
             raise ValueError(f"both must be at least 0, got {epsilon, delta}")
-        return Guarantee(epsilon, delta, metadata.get(_CAVEAT_KEY, ""))
+        stored = {
+            "format": int(metadata.get(_FORMAT_KEY, 1)),
+            "caveat": metadata.get(_CAVEAT_KEY, ""),
+            "sites": path.with_name(REQUESTED_STEPS).exists(),
+        }
+        return Guarantee(epsilon, delta, upgrade("guarantee", stored, path)["caveat"])

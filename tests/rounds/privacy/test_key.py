@@ -16,20 +16,24 @@ import pytest
 import torch
 from flwr.common.serde import recorddict_to_proto
 from safetensors import safe_open
+from safetensors.torch import save_file
 
 import fedlocal
 from fedlocal import ClientPrivacy, ExamplePrivacy, TreePrivacy
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
+from fedlocal.migrations import upgrade
 from fedlocal.objective.randomness.random_stream import KeyedStream
 from fedlocal.rounds.privacy.base import PrivateMethod
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import sample_cohort
 from fedlocal.runs.callbacks import StopAtSignal
+from fedlocal.runs.results.model_privacy import read_dp_guarantee
 from fedlocal.slots.mixing import PrivateMean, WeightedMean
 from fedlocal.vectors import rng
 from strategies import fedavg
 from tests.support.flower.lab import Lab
+from tests.support.released import find_stored
 
 pytestmark = pytest.mark.extended
 
@@ -279,6 +283,27 @@ def test_nodes_draw_new_noise_for_each_run(tmp_path):
         lab.run("rounds=1 privacy=example privacy.delta=1e-6")
         weights.append(lab.weights())
     assert weights[0] != weights[1]
+
+
+def test_a_checkpoint_has_a_guarantee_only_if_all_its_rounds_had_a_key(summary):
+    private = *RUN.split(), "dataset=synthetic", "privacy=client"
+    earlier = find_stored("8fb1f4b/folders/private/client")
+    weights = f"model.initial_weights={earlier}"
+    assert summary(*private, weights, name="after")["epsilon"] == float("inf")
+    first = summary(*private, "checkpoint.keep=true")["epsilon"]
+    Path("run/summary.json").unlink()
+    second = summary(*private, "model.initial_weights=run", name="second")["epsilon"]
+    assert second == pytest.approx(2 * first)
+
+
+def test_a_model_of_an_earlier_release_has_a_guarantee_only_from_its_sites(tmp_path):
+    path = tmp_path / "model.safetensors"
+    save_file({"w": torch.ones(1)}, path, {"fedlocal_epsilon": "1", "fedlocal_delta": "0"})
+    assert "guesses the run's seed" in read_dp_guarantee(path).caveat
+    (tmp_path / "requested_steps.json").touch()
+    assert read_dp_guarantee(path) == (1, 0, "")
+    stored = {"format": 7, "versions": {}, "privacy": {"epsilon": 1}}
+    assert "guesses the run's seed" in upgrade("summary", stored, path)["privacy"]["caveat"]
 
 
 def test_a_simulation_says_that_it_has_no_secret(summary):
