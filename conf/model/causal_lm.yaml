@@ -3,6 +3,7 @@
 _target_: fedlocal.models.causal_lm
 _partial_: true
 name: ???         # Hugging Face name, such as distilbert/distilgpt2, or a folder
+revision: null    # branch, tag or commit on Hugging Face; null takes the latest, and stores it
 lora:             # LoRA adapters; model.lora=null fine-tunes all parameters
   r: 8            # rank of the adapters
   alpha: null     # the adapters are scaled by alpha / r; null means 2 r

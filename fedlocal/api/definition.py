@@ -76,7 +76,7 @@ class Problem:
     learnt: Sequence[PrivacyCost] = ()
     set_aside: Mapping[str, bool] = field(default_factory=dict)
     public: Any = None
-    stream: bool = False
+    stream: bool | None = None
     workers: int = 0
     copies_frozen: bool = False
     forward: ForwardFunction | None = None

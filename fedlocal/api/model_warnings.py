@@ -1,4 +1,4 @@
-"""Warn where a run trains a model differently than a plain PyTorch loop would."""
+"""Report where a run trains a model differently than a plain PyTorch loop would."""
 
 from collections.abc import Callable
 
@@ -10,6 +10,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.record.mentions import find_mentioned_names
 from fedlocal.slots.correction.weight_decay import decay_of
 from fedlocal.slots.custom import walk_fields
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.run_warnings import get_logger, warn
 
 log = get_logger(__name__)
@@ -21,16 +22,16 @@ _LIGHTNING_HOOKS = {
 }
 
 
-def warn_of_lost_parameter_writes(sim: Simulation) -> None:
-    """Warn if `forward` modifies a parameter, and the run would discard that change."""
+def check_parameter_writes(sim: Simulation) -> None:
+    """Refuse a `forward` that modifies a parameter, if the run would discard that change."""
     names = sim.objective.writes.parameters
     strategy = sim.strategy
     if names and (sim.objective.private or strategy.sends_gradients or strategy.companion):
-        warn(
+        refuse_deviation(
+            "model_state",
             f"forward writes to the parameter {names[0]}, but such writes are lost with"
             " privacy=example, personalized models and methods that send gradients;"
             " compute a new tensor instead, for example with torch.nn.utils.parametrize",
-            stacklevel=2,
         )
 
 

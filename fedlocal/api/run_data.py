@@ -19,8 +19,8 @@ from fedlocal.data.held_out import HeldOut, hold_out_client_examples, list_clien
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.opening import DatasetOpener, JoinedDatasets, warn_of_random_eval_transforms
 from fedlocal.data.lazy.sources import DataOrigin
-from fedlocal.data.loaders.class_lists import warn_of_dataset_class_conflicts
-from fedlocal.data.loaders.huggingface_identifiers import warn_of_misjudged_id_columns
+from fedlocal.data.loaders.class_lists import check_class_lists
+from fedlocal.data.loaders.huggingface_identifiers import check_identifier_columns
 from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.rounds.evaluations.scoring import Evaluate, Examples
 from fedlocal.utils.arrays import IntArray
@@ -108,7 +108,7 @@ def open_run_datasets(
                     reject_list_of_test_sets(dataset, clients.x, name)
                 opened[name] = opener.open_datasets({name: dataset}, is_evaluated=True)
     if isinstance(problem.clients, list | tuple) and not isinstance(clients.x, CollatedInputs):
-        warn_of_misjudged_id_columns(problem.clients, [problem.test, problem.validation])
+        check_identifier_columns(problem.clients, [problem.test, problem.validation])
     lazy = {name: one.lazy for name, one in opened.items() if one.lazy}
     if problem.workers and not (problem.stream or lazy):
         warn("workers has no effect without stream=True", stacklevel=2)
@@ -244,7 +244,7 @@ def _warn_of_class_mismatch(problem: Problem) -> None:
     """Warn if the evaluation sets number their classes differently than the first client."""
     clients = problem.clients if isinstance(problem.clients, list | tuple) else ()
     tests = problem.client_test if isinstance(problem.client_test, list | tuple) else ()
-    warn_of_dataset_class_conflicts(
+    check_class_lists(
         {"client 0": next(iter(clients), None), "test": problem.test}
         | {"validation": problem.validation}
         | {f"client_test[{number}]": each for number, each in enumerate(tests)}

@@ -14,9 +14,7 @@ from torch import Tensor, nn
 from fedlocal.models.causal import CausalLM
 from fedlocal.models.decoder import GPT
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
-from fedlocal.utils.run_warnings import get_logger
-
-log = get_logger(__name__)
+from fedlocal.utils.deviations import refuse_deviation
 
 # Number of evenly spaced sequences to check, and the fewest targets that rule out a chance match.
 _SAMPLED_SEQUENCES = 256
@@ -29,7 +27,7 @@ def check_targets_shifted(
 ) -> None:
     """Check that token targets are shifted to the next token, and are not copies of the inputs.
 
-    `sets` maps each dataset's name to its (inputs, targets). Copied targets only cause a warning
+    `sets` maps each dataset's name to its (inputs, targets). Copied targets can be accepted
     unless the model is known to be a causal language model. A custom loss is not checked, because
     it may shift the targets by itself.
 
@@ -55,9 +53,8 @@ def check_targets_shifted(
                 f" repeat; {_ADVICE}"
             )
         if copied > 0.5 or _are_all_targets_unshifted(inputs, targets):
-            log.warning(
-                "the %s targets equal the input tokens; for a language model, %s", name, _ADVICE
-            )
+            problem = f"the {name} targets equal the input tokens; for a language model, {_ADVICE}"
+            refuse_deviation("copied_targets", problem)
 
 
 def _compute_unshifted_fraction(x: Tensor, y: Tensor) -> float:

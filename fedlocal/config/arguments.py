@@ -30,7 +30,7 @@ SHARED_DATASET_KEYS = {
     **dict.fromkeys(("limit", "train_limit", "folds", "fold"), int | None),
     "held_out": str | int | None,
     "public_examples": int | None,
-    "stream": bool,
+    "stream": bool | None,
     "workers": int,
 }
 # Keys of the group model that apply to any model, unless its function takes them itself.

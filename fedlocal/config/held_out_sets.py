@@ -14,6 +14,7 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.folds import Fold, Site, split_off_test_set
 from fedlocal.data.tables.unprepared import RawTableDataset
 from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 
@@ -78,9 +79,10 @@ def load_with_held_out_test_set(
         dataset = load(dataset_config)
         return dataset if is_fold else replace(dataset, test_client_ids=None)
     if full_dataset.learnt and not isinstance(full_dataset, RawTableDataset):
-        log.warning(
-            "%s are computed from all examples, including the test examples",
-            ", ".join(full_dataset.learnt),
+        refuse_deviation(
+            "seen_examples",
+            f"{', '.join(full_dataset.learnt)} are computed from all examples, including the test"
+            " examples; state them, as dataset.normalize and dataset.preparation do",
         )
     return split_off_test_set(full_dataset, test_rows, is_fold)
 

@@ -1,8 +1,9 @@
-"""Warn when initial weights were trained with other token or class indices than the dataset's."""
+"""Compare the token and class indices of initial weights with those of the dataset."""
 
 from collections.abc import Sequence
 from pathlib import Path
 
+from fedlocal.config.initial_weights import report_mismatch
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary
 from fedlocal.data.tables.preparation import read_table_preprocessing
@@ -15,11 +16,11 @@ log = get_logger(__name__)
 _SETTINGS = {"tokens": "tokenizer", "text": "preparation", "text_csv": "preparation"}
 
 
-def warn_of_vocabulary_mismatch(weights_file: Path, dataset: Dataset) -> None:
-    """Warn if the vocabulary stored next to the weights differs from the dataset's.
+def check_vocabulary(weights_file: Path, dataset: Dataset, is_stated: bool) -> None:
+    """Refuse weights with another vocabulary than the dataset's; warn if the user has chosen it.
 
     Raises:
-        ValueError: The stored file is damaged.
+        ValueError: The vocabularies differ, or the stored file is damaged.
     """
     stored = _read_stored_vocabulary(weights_file.parent)
     current = _get_current_vocabulary(dataset)
@@ -40,12 +41,12 @@ def warn_of_vocabulary_mismatch(weights_file: Path, dataset: Dataset) -> None:
         setting
         and f"dataset.{setting}={weights_file.with_name(VOCABULARY)} reuses the indices of that run"
     )
-    for difference in (
-        _describe_token_mismatch(stored, current, reuse_advice),
-        _describe_class_mismatch(stored, current, reuse_advice),
-    ):
-        if difference:
-            log.warning("%s was trained with %s", weights_file, difference)
+    report_mismatch(
+        weights_file, _describe_token_mismatch(stored, current, reuse_advice), is_stated
+    )
+    report_mismatch(
+        weights_file, _describe_class_mismatch(stored, current, reuse_advice), is_stated
+    )
 
 
 def _read_stored_vocabulary(folder: Path) -> Vocabulary | None:

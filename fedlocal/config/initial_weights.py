@@ -1,6 +1,6 @@
 """Find the weights of `model.initial_weights`, and compare their run with this one."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.privacy.key import describe_open_rounds
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
 from fedlocal.runs.results.model_privacy import Guarantee
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import (
     CHECKPOINT,
@@ -101,32 +102,33 @@ def read_checkpoint_guarantee(folder: Path) -> Guarantee | None:
     return Guarantee(inf, 0.0) if None in (epsilon, delta) else Guarantee(epsilon, delta, caveat)
 
 
-def warn_of_pretraining_mismatch(
-    weights_file: Path, cfg: DictConfig, image_format: ImageFormat | None
+def check_fits_source_run(
+    cfg: DictConfig, image_format: ImageFormat | None, is_stated: bool
 ) -> None:
-    """Warn if the initial weights were trained with other model settings or image preprocessing.
+    """Refuse initial weights that were trained with other model settings or image preprocessing.
 
     The settings of the run that trained them are read from the folder of the weights. Also warns if
     the file lacks that run's personalized layers.
 
     Args:
-        weights_file: The initial weights, from `locate_weights`.
         cfg: The configuration of this run.
         image_format: The format of this run's images; None for other data.
+        is_stated: Whether the user has chosen that format, so that a difference only warns.
 
     Raises:
-        ValueError: A file of that run is damaged.
+        ValueError: The weights do not fit, or a file of that run is damaged.
     """
+    weights_file = locate_weights(cfg.model.initial_weights)
     summary = _read_source_summary(weights_file)
     stored = summary.get("config", {})
-    keys = [*_MODEL_KEYS]
     if image_format is not None and (path := weights_file.with_name(IMAGE_FORMAT)).exists():
-        _warn_of_changed_image_format(
-            weights_file, read_image_format(path), image_format, "image_size" in cfg.model
-        )
+        saved = read_image_format(path)
+        change = _describe_changed_image_format(saved, image_format, "image_size" in cfg.model)
+        report_mismatch(weights_file, change, is_stated)
     elif image_format is not None:
-        keys += list_image_keys(stored, image_format.pretrained)
-    _warn_of_changed_settings(weights_file, stored, cfg, keys)
+        keys = list_image_keys(stored, image_format.pretrained)
+        report_mismatch(weights_file, _describe_changed_settings(stored, cfg, keys), is_stated)
+    report_mismatch(weights_file, _describe_changed_settings(stored, cfg, _MODEL_KEYS))
     if summary.get("own_models") == "parts" and weights_file.name.startswith("model."):
         log.warning(
             "%s holds only the shared layers of its run; the personal layers start from their"
@@ -136,19 +138,32 @@ def warn_of_pretraining_mismatch(
         )
 
 
-def warn_of_scoring_trained_examples(cfg: DictConfig) -> None:
-    """Warn if clients hold out examples on which the initial weights may have been trained."""
+def report_mismatch(weights_file: Path, difference: str, is_stated: bool = False) -> None:
+    """Refuse any `difference` from the run of some weights; only warn if the user has chosen it."""
+    if difference and is_stated:
+        log.warning("%s was trained with %s", weights_file, difference)
+    elif difference:
+        refuse_deviation("initial_weights", f"{weights_file} was trained with {difference}")
+
+
+def read_source_setting(weights: Path, key: str) -> Any:
+    """Return a setting of the run that wrote some weights; None if it is unknown."""
+    return _get_setting(_read_source_summary(weights).get("config", {}), key)
+
+
+def check_scored_examples(cfg: DictConfig) -> None:
+    """Refuse to score clients on examples on which the initial weights may have been trained."""
     weights = cfg.model.initial_weights
     stored = _read_source_summary(locate_weights(weights)).get("config", {}) if weights else {}
     if _get_setting(stored, "dataset") != OmegaConf.to_container(cfg.dataset, resolve=True):
         return
     keys = ("evaluate.clients", "evaluate.client_fraction", "seed", "K")
     if changed := [key for key in keys if _get_setting(stored, key) != OmegaConf.select(cfg, key)]:
-        log.warning(
-            "the clients are scored on examples on which %s may have been trained, since its run"
-            " had another %s; train with the same value, so that they are held out",
-            weights,
-            changed[0],
+        refuse_deviation(
+            "seen_examples",
+            f"the clients are scored on examples on which {weights} may have been trained, since"
+            f" its run had another {changed[0]}; train with the same value, so that they are held"
+            " out",
         )
 
 
@@ -166,27 +181,22 @@ def _read_source_summary(weights: Path) -> dict[str, Any]:
         return upgrade("summary", dict(read_json(path)), path)
 
 
-def _warn_of_changed_image_format(
-    weights_file: Path, saved_format: ImageFormat, current_format: ImageFormat, can_resize: bool
-) -> None:
-    """Warn if the weights were trained on another image format than this run's.
+def _describe_changed_image_format(
+    saved_format: ImageFormat, current_format: ImageFormat, can_resize: bool
+) -> str:
+    """Describe how the image format of some weights differs from this run's; "" if it does not.
 
     `can_resize` says whether the model has the setting `image_size`.
     """
     size_key = "model.image_size" if can_resize else "dataset.size"
     mismatches = [*_list_image_format_differences(saved_format, current_format, size_key)]
     if not mismatches:
-        return
+        return ""
     differences, remedies = zip(*mismatches, strict=True)
     advice = " and ".join(remedies)
     if saved_format.pretrained != current_format.pretrained:
         advice = f"model.pretrained={str(saved_format.pretrained).lower()}, as in that run"
-    log.warning(
-        "%s was trained on another image format, so its weights do not fit this run: %s; use %s",
-        weights_file,
-        "; ".join(differences),
-        advice,
-    )
+    return f"another image format: {'; '.join(differences)}; use {advice}"
 
 
 def _list_image_format_differences(
@@ -244,12 +254,12 @@ def _format_image_normalization(scaling: Pixels) -> str:
     return f"{{mean:[{mean}],std:[{std}]}}"
 
 
-def _warn_of_changed_settings(
-    weights_file: Path, saved_config: Mapping[str, Any], cfg: DictConfig, keys: list[str]
-) -> None:
-    """Warn if any of `keys` differs between this run and the run that wrote the weights.
+def _describe_changed_settings(
+    saved_config: Mapping[str, Any], cfg: DictConfig, keys: Sequence[str]
+) -> str:
+    """Describe those of `keys` that differ from the weights' run, with `saved_config`; else "".
 
-    `saved_config` is the configuration of the latter. Keys that either run lacks are skipped.
+    Keys that either run lacks are skipped.
     """
     current = {
         group: OmegaConf.to_container(cfg[group], resolve=True) for group in ("model", "dataset")
@@ -261,18 +271,11 @@ def _warn_of_changed_settings(
     changed = {
         key: pair for key, pair in pairs.items() if _ABSENT not in pair and pair[0] != pair[1]
     }
-    if changed:
-        before, after = (
-            " ".join(f"{key}={format_override_value(pair[at])}" for key, pair in changed.items())
-            for at in (0, 1)
-        )
-        log.warning(
-            "%s was trained with %s, but this run has %s, so the same weights may give other"
-            " outputs; use the settings of that run",
-            weights_file,
-            before,
-            after,
-        )
+    before, after = (
+        " ".join(f"{key}={format_override_value(pair[at])}" for key, pair in changed.items())
+        for at in (0, 1)
+    )
+    return before and f"{before}, but this run has {after}; use the settings of that run"
 
 
 def _get_setting(config: Mapping[str, Any], key: str, default: Any = None) -> Any:

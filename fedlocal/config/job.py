@@ -76,6 +76,7 @@ class Job:
             would leak information), are on other machines, or depend on the seed.
         deterministic: True for deterministic cuDNN kernels, False for cuDNN's benchmark mode; None
             leaves its flags unchanged.
+        accepted: The deviations that the setting `accept` lists.
         vocabulary: What token and class indices stand for; None if the dataset does not say.
         split_advice: Message that names the settings which the data's client ids chose; else "".
         images: Size and scaling of the images that the model's layers get; None for other data.
@@ -103,6 +104,7 @@ class Job:
     terms: Sequence[Term] = ()
     compute_data_digest: Callable[[], str] | None = None
     deterministic: bool | None = None
+    accepted: Sequence[str] = ()
     vocabulary: Vocabulary | None = None
     split_advice: str = ""
     has_stored_partition: bool = False

@@ -1,7 +1,7 @@
 """Build the model that the configuration group `model` describes."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import asdict, fields
@@ -16,12 +16,11 @@ from torch import Tensor, nn
 
 from fedlocal.config.arguments import SHARED_MODEL_KEYS
 from fedlocal.config.errors import describe_user_code_error, instantiate_group
-from fedlocal.config.image_format import infer_image_format
-from fedlocal.config.initial_vocabulary import warn_of_vocabulary_mismatch
+from fedlocal.config.initial_vocabulary import check_vocabulary
 from fedlocal.config.initial_weights import (
     locate_weights,
     read_checkpoint_weights,
-    warn_of_pretraining_mismatch,
+    report_mismatch,
 )
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.type_checks import can_take_parameter
@@ -31,6 +30,7 @@ from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import Pixels
+from fedlocal.data.tables.machines.agreement import list_encoding_parameters
 from fedlocal.data.tables.preparation import read_table_preprocessing
 from fedlocal.models.causal import CausalLM, causal_lm
 from fedlocal.models.image_input import ImageInput
@@ -41,6 +41,7 @@ from fedlocal.objective.network.quantized import find_quantized_layers, register
 from fedlocal.objective.options import ModelOptions
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
 from fedlocal.runs.results.adapter_only import check_not_adapter_only, mark_for_adapter_only_saving
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.model_size import guard_parameter_memory
 from fedlocal.utils.reading import require_regular_file, wrap_parse_errors
 from fedlocal.utils.run_layout import PREPARATION
@@ -117,12 +118,14 @@ def build_configured_model(
     if cfg.model._target_ in _RESCALING_MODELS and cfg.model.get("pretrained"):
         _warn_of_pretrained_input_mismatch(cfg, dataset, model)
     if cfg.model.initial_weights is not None:
-        load_weights(model, weights := locate_weights(cfg.model.initial_weights))
-        warn_of_pretraining_mismatch(weights, cfg, infer_image_format(dataset, model))
+        load_weights(model, locate_weights(cfg.model.initial_weights))
         if isinstance(model, CausalLM):
             model.has_stored_base = False
     elif str(cfg.model._target_).startswith("fedlocal.models."):
-        _warn_of_word_vector_mismatch(cfg, dataset)
+        _check_word_vectors(cfg, dataset)
+    if isinstance(model, CausalLM) and "revision" in cfg.model.keys():
+        # A resumed run loads the same base.
+        cfg.model.revision = cfg.model.revision or model.commit
     options = {
         key: value for key, value in _select_generic_model_options(cfg).items() if key != "forward"
     }
@@ -204,12 +207,8 @@ def has_client_id_parameter(cfg: DictConfig) -> bool:
     return "client_id" in parameters and "client_id" not in cfg.model
 
 
-def _warn_of_word_vector_mismatch(cfg: DictConfig, dataset: Dataset) -> None:
-    """Warn if `dataset.word_vectors` and `model.word_vectors` (pretrained embeddings) disagree.
-
-    Either only the dataset names a file, so the embedding starts from random values, or the model's
-    file lists other words than the dataset's vocabulary.
-    """
+def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:
+    """Refuse `model.word_vectors` of other words than the dataset's; warn if it is not set."""
     dataset_vectors = cfg.dataset.get("word_vectors")
     model_vectors = cfg.model.get("word_vectors")
     if dataset_vectors == model_vectors:
@@ -224,11 +223,10 @@ def _warn_of_word_vector_mismatch(cfg: DictConfig, dataset: Dataset) -> None:
         return
     words = [*vocabulary.words] if (vocabulary := dataset.vocabulary) else []
     if words and read_word_vectors(model_vectors, len(words))[0] != words:
-        log.warning(
-            "model.word_vectors=%s lists other words than the dataset's vocabulary, so words get"
-            " the vectors of other words; set dataset.word_vectors=%s",
-            model_vectors,
-            model_vectors,
+        refuse_deviation(
+            "word_vectors",
+            f"model.word_vectors={model_vectors} lists other words than the dataset's vocabulary,"
+            f" so words get the vectors of other words; set dataset.word_vectors={model_vectors}",
         )
 
 
@@ -263,12 +261,14 @@ def _warn_of_pretrained_input_mismatch(cfg: DictConfig, dataset: Dataset, model:
         )
 
 
-def check_initial_weights(cfg: DictConfig, dataset: Dataset) -> None:
-    """Warn if the initial weights were trained with other tokens, classes or preprocessing.
+def check_initial_weights(cfg: DictConfig, dataset: Dataset, stated: Collection[str]) -> None:
+    """Refuse initial weights that were trained with other tokens, classes or preprocessing.
+
+    A difference only warns if the user has chosen its kind, as `Adoption.stated` says.
 
     Raises:
         FileNotFoundError: The file `model.initial_weights` is missing.
-        ValueError: The path holds only a PEFT adapter, or a file next to the weights is damaged.
+        ValueError: The weights do not fit, are only a PEFT adapter, or have a damaged file.
     """
     weights = cfg.model.initial_weights
     preparation = dataset.preparation
@@ -278,18 +278,20 @@ def check_initial_weights(cfg: DictConfig, dataset: Dataset) -> None:
     check_not_adapter_only(weights)
     if not has_checkpoint(weights):
         require_regular_file(weights)
-    warn_of_vocabulary_mismatch(weights, dataset)
+    check_vocabulary(weights, dataset, "tokens" in stated)
     stored = weights.parent / PREPARATION
     if preparation is None or not stored.exists():
         return
-    if read_table_preprocessing(stored).columns != preparation.columns:
-        log.warning(
-            "%s was trained on a table with different preprocessing, so the same row gives"
-            " different inputs in this run; set dataset.preparation=%s to use the same scaling"
-            " and encoding",
-            weights,
-            stored,
+    saved, current = (
+        [list_encoding_parameters(column) for column in one.columns]
+        for one in (read_table_preprocessing(stored), preparation)
+    )
+    if saved != current:
+        difference = (
+            "another preprocessing, so the same row gives other inputs in this run;"
+            f" dataset.preparation={stored} has the same scaling and encoding"
         )
+        report_mismatch(weights, difference, "table" in stated)
 
 
 def load_weights(model: nn.Module, path: Path) -> None:

@@ -26,7 +26,7 @@ from fedlocal.data.hf_columns import (
     read_hf_inputs_and_targets,
     read_transformed_items,
 )
-from fedlocal.data.loaders.class_lists import warn_of_dataset_class_conflicts
+from fedlocal.data.loaders.class_lists import check_class_lists
 from fedlocal.data.memory_check import check_data_fits_in_memory
 from fedlocal.data.pixels import Pixels
 from fedlocal.utils.run_warnings import get_logger
@@ -123,9 +123,7 @@ def validate_client_datasets(client_datasets: Any) -> list[Any]:
         )
     if not listed:
         raise ValueError("no clients were given; pass one (x, y) pair of tensors per client")
-    warn_of_dataset_class_conflicts(
-        {f"client {number}": each for number, each in enumerate(listed)}
-    )
+    check_class_lists({f"client {number}": each for number, each in enumerate(listed)})
     return listed
 
 

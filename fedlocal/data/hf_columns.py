@@ -15,8 +15,8 @@ from torch import Tensor
 
 from fedlocal.data.arrays import to_float_model_inputs
 from fedlocal.data.hf_images import read_image_column
+from fedlocal.data.tables.target import list_target_names
 
-_TARGET_COLUMN_NAMES = ("label", "labels", "target", "y")
 ID_COLUMN_PATTERN = re.compile(r"(.*_)?(id|idx|index)|__index_level_\d+__", re.IGNORECASE)
 _LIST_FEATURE_TYPES = (
     "Sequence",
@@ -71,7 +71,7 @@ def infer_column_selection(
 ) -> ColumnSelection:
     """Choose the target column and the input columns of a Hugging Face `Dataset`.
 
-    The target is the only column that is a `ClassLabel` or is named label, labels, target or y. The
+    The target is the only column that is a `ClassLabel` or is named as a target. The
     input is the image column if there is one, or else a column of token ids. Otherwise identifier
     columns are ignored, and the rest must be one text or array column, or scalar numeric columns.
 
@@ -133,10 +133,11 @@ def _infer_column_kinds(dataset: Any) -> dict[str, str]:
 def _infer_target_column(kind_by_column: Mapping[str, str]) -> str | None:
     """Return the name of the column to predict; None if it is absent or ambiguous.
 
-    Candidates are the columns of the kind "class" (`ClassLabel`) and those named label, labels,
-    target or y. Among several candidates, the only one that meets both conditions wins.
+    Candidates are the columns of the kind "class" (`ClassLabel`) and those named as a target.
+    Among several candidates, the only one that meets both conditions wins.
     """
-    usual = [key for key in kind_by_column if key.lower() in _TARGET_COLUMN_NAMES]
+    # A dataset has no last column to fall back on, so that `y` counts beside `x`.
+    usual = list_target_names(kind_by_column) or list_target_names({*kind_by_column} - {"x", "X"})
     classes = [key for key, kind in kind_by_column.items() if kind == "class"]
     for candidates in ({*usual, *classes}, {*usual} & {*classes}):
         if len(candidates) == 1:

@@ -47,6 +47,7 @@ from fedlocal.tracking.disclosure import restrict_config
 from fedlocal.utils.atomic import remove_interrupted_writes
 from fedlocal.utils.busy_files import delete_file, delete_folder
 from fedlocal.utils.determinism import use_cudnn_determinism
+from fedlocal.utils.deviations import accept
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.interrupt import WARNING_SECONDS, Interrupted, defer_signals
@@ -111,6 +112,7 @@ def run_job(
     with (
         _lock_run_folder(folder),
         use_cudnn_determinism(job.deterministic),
+        accept(*job.accepted),
         prefetch_worker_scope(),
     ):
         return _run_locked_job(job, folder, metadata, sweep, pending_signals)
@@ -256,6 +258,7 @@ def run_follower_rank(job: Job, warning_seconds: float = WARNING_SECONDS) -> Non
     checks = [each for each in job.callbacks if isinstance(each, StaleTraceCheck)]
     with (
         use_cudnn_determinism(job.deterministic),
+        accept(*job.accepted),
         prefetch_worker_scope(),
         defer_signals(warning_seconds=warning_seconds) as pending_signals,
     ):

@@ -13,6 +13,7 @@ from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.methods.rate_reads import listen_for_lr_reads
 from fedlocal.objective.network.quantized_base import QuantizedBase
 from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.errors import HookError
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.snapshot import Snapshot
@@ -68,6 +69,12 @@ class HookRunner:
         if topic not in self._warned_topics:
             self._warned_topics.add(topic)
             warn(f"{type(self._method).__name__}: {message}", stacklevel=2)
+
+    def refuse_lost_state(self, topic: str, message: str) -> None:
+        """Refuse a method whose state would be lost; if the user accepts that, warn once."""
+        if topic not in self._warned_topics:
+            refuse_deviation("model_state", f"{type(self._method).__name__}: {message}")
+            self._warned_topics.add(topic)
 
     def run(self, call: HookCall, *arguments: Any) -> Any:
         """Call a hook with seeded random generators, and return its result.

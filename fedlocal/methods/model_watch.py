@@ -73,7 +73,7 @@ class GlobalModelWatch:
     def end_round(self, diagnostics: set[str]) -> None:
         """Issue warnings after aggregation; `diagnostics` are those that any client reported."""
         self._warn_of_stale_statistics(diagnostics)
-        self._warn_of_stateful_loss()
+        self._check_loss_buffers()
         if UNFROZE_PARAMETERS in diagnostics:
             self._frozen.clear()
         self._warn_of_frozen_parameters()
@@ -103,11 +103,11 @@ class GlobalModelWatch:
                 " aggregate the buffers too",
             )
 
-    def _warn_of_stateful_loss(self) -> None:
-        """Warn if a buffer of the loss module, which all clients share, has changed."""
+    def _check_loss_buffers(self) -> None:
+        """Refuse a change to a buffer of the loss module, which all clients share."""
         for name, buffer in _list_loss_buffers(self._sim.loss):
             if not are_equal(buffer, self._loss_buffers.get(name, buffer)):
-                self._sim.hooks.warn_once(
+                self._sim.hooks.refuse_lost_state(
                     "loss",
                     f"the buffer {name} of the loss changes, but all clients and evaluations share"
                     " the loss and it is not stored; create such a loss in client.state",

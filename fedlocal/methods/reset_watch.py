@@ -1,4 +1,4 @@
-"""Warn if a client relies on something in its model that is reset between rounds."""
+"""Refuse a method whose clients rely on a part of their model that is reset between rounds."""
 
 import dis
 from collections.abc import Callable, Container, Iterator
@@ -20,7 +20,7 @@ from fedlocal.utils.torch_private import count_inplace_writes
 
 
 class LostModelStateWatch:
-    """Warns if `train` relies on model state that is reset between rounds.
+    """Refuses a `train` that relies on model state that is reset between rounds.
 
     That state is attributes such as step counters, `requires_grad` flags, and leftover gradients.
     """
@@ -63,9 +63,9 @@ class LostModelStateWatch:
         if is_sampled:
             self._samples[call.round] = [*samples, _snapshot_transient_attributes(model, stored)]
             if len(self._samples) == 2:
-                self._warn_of_reset_attributes()
+                self._check_attributes()
         if is_model_reset:
-            self._warn_of_reset_requires_grad(model, call, trained)
+            self._check_requires_grad(model, call, trained)
         self._detect_accumulation(last_trained)
         self._has_leftover_gradient = any(
             self._accumulating_name == name and one.grad is not None and bool(one.grad.any())
@@ -95,28 +95,28 @@ class LostModelStateWatch:
                 self._writes = count_inplace_writes(param.grad)
                 self._accumulating_name = name if is_same else None
 
-    def _warn_of_reset_attributes(self) -> None:
-        """Warn of attributes that change during `train` and start over in the next round."""
+    def _check_attributes(self) -> None:
+        """Refuse attributes that change during `train` and start over in the next round."""
         first_round, second_round = self._samples.values()
         for name in second_round[-1]:
             first = [sample.get(name, 0) for sample in first_round]
             second = [sample.get(name, 0) for sample in second_round]
             if _is_attribute_reset_each_round(first, second):
-                self._warn_of_reset(name)
+                self._refuse_reset(name)
 
-    def _warn_of_reset_requires_grad(
+    def _check_requires_grad(
         self, model: nn.Module, call: HookCall, was_trained: dict[str, bool]
     ) -> None:
-        """Warn if a client changed `requires_grad` in an earlier round but not in this one."""
+        """Refuse a change of `requires_grad` in an earlier round that this one does not repeat."""
         named = model.named_parameters()
         if name := next((n for n, p in named if was_trained.get(n) is (not p.requires_grad)), ""):
             self._toggled_names[call.client] = name
         elif self._toggled_names.get(call.client):
-            self._warn_of_reset(f"{self._toggled_names[call.client]}.requires_grad")
+            self._refuse_reset(f"{self._toggled_names[call.client]}.requires_grad")
 
-    def _warn_of_reset(self, name: str) -> None:
-        """Warn that the model attribute `name` does not persist between rounds."""
-        self._sim.hooks.warn_once(
+    def _refuse_reset(self, name: str) -> None:
+        """Refuse the model's attribute `name`, which does not persist between rounds."""
+        self._sim.hooks.refuse_lost_state(
             "reset",
             f"client.model.{name} changes in train, and the working copy resets it before each"
             " round; if it should last, set keeps_models = True or keep it in client.state",
@@ -124,7 +124,7 @@ class LostModelStateWatch:
 
     @contextmanager
     def _probe_gradient(self, model: nn.Module) -> Iterator[None]:
-        """Warn if the block calls `backward` before `zero_grad`, as if old gradients persisted."""
+        """Refuse a `backward` before `zero_grad` in the block, as if old gradients persisted."""
         parameter = dict(model.named_parameters()).get(self._accumulating_name or "")
         self._accumulating_name = ""
         if parameter is None or not parameter.requires_grad or parameter.is_complex():
@@ -135,7 +135,7 @@ class LostModelStateWatch:
 
         def check(_: Any) -> None:
             if parameter.grad is marker and marker.signbit().all() and not marker.any():
-                self._sim.hooks.warn_once(
+                self._sim.hooks.refuse_lost_state(
                     "gradients",
                     "train leaves gradients in client.model and begins without zero_grad(), but"
                     " gradients are cleared between rounds; keep them in client.state, or call"

@@ -225,18 +225,18 @@ class StateStore:
             for value in self._setup_objects.by_path.values()
             if id(value) in self._setup_objects.opaque_ids
         )
-        self._warn_of_lost_changes(writer.link_views(filter(is_dense, fixed)))
+        self._refuse_lost_changes(writer.link_views(filter(is_dense, fixed)))
         return graph, packer.finish(None).tensors, writer.unstored
 
-    def _warn_of_lost_changes(self, copied: list[tuple[str, Tensor]]) -> None:
-        """Warn of module changes and shared memory that will not survive until the next round.
+    def _refuse_lost_changes(self, copied: list[tuple[str, Tensor]]) -> None:
+        """Refuse module changes and shared memory that will not survive until the next round.
 
         `copied` has the path of each state entry that views a model's tensor, with that tensor.
         """
-        warn = self._sim.hooks.warn_once
+        refuse = self._sim.hooks.refuse_lost_state
         for path, access in self._module_values.items():
             if change := access.find_unstored_change():
-                warn(
+                refuse(
                     f"{path} undone",
                     f"a change to {change} in {path} is undone after each round; make the change in"
                     f" setup_{self._role}, or repeat it in every round",
@@ -247,7 +247,7 @@ class StateStore:
                 else ()
             )
             if entry := next((entry for entry, base in copied if id(base) in tensor_ids), None):
-                warn(
+                refuse(
                     f"{path} copied",
                     f"{entry} shares memory with {path}, but is a separate copy in the next round;"
                     " store a clone() or deepcopy, or use the module itself",

@@ -30,6 +30,7 @@ _ADDED_KEYS = {
     "stop_at_steps": False,
     "batch_order": "round",
     "accumulate": 1,
+    "accept": [],
     "redundancy": 0,
     "guard": {"_target_": "fedlocal.Guard", "mode": "stop", "factor": None, "loss": 100.0},
 }
@@ -55,13 +56,19 @@ _ADDED_SETTINGS: Mapping[Release, Mapping[str, Content]] = {
         "strategies.scaffold": {"form": "paper"},
     },
     (0, 10): {"fedlocal.flower.FlowerEngine": {"reuse": True}},
+    (0, 11): {
+        "fedlocal.data.huggingface": {"encoding": None},
+        "fedlocal.data.text_csv": {"text": None},
+    },
 }
 # The lines for such keys that a sweep's copy of conf/ lacks, by file.
 _ADDED_LINES = {
-    "config.yaml": "batch_order: round",
-    "runtime/flower.yaml": "reuse: true",
-    "strategy/scaffold.yaml": "drift_rate: null",
-    "strategy/vrl_sgd.yaml": "drift_rate: null",
+    "config.yaml": ("batch_order: round", "accept: []"),
+    "dataset/huggingface.yaml": ("  encoding: null",),
+    "dataset/text_csv.yaml": ("text: null",),
+    "runtime/flower.yaml": ("reuse: true",),
+    "strategy/scaffold.yaml": ("drift_rate: null",),
+    "strategy/vrl_sgd.yaml": ("drift_rate: null",),
 }
 # Up to 0.10, the clock charged one gradient for every step.
 _GRADIENTS = "clock.gradients_per_step"
@@ -150,6 +157,9 @@ def _migrate_config(stored: Content, release: Release) -> tuple[Content, list[st
         config["runtime"]["timeout_seconds"] = None
     for key, value in _ADDED_KEYS.items():
         config.setdefault(key, deepcopy(value))
+    loader = str(config.get("dataset", {}).get("_target_", "fedlocal."))
+    if release < (0, 11) and (loader.endswith(".on_nodes") or not loader.startswith("fedlocal.")):
+        config["dataset"].setdefault("stream", False)
     if release < (0, 11) and may_need_more_gradients(flatten(config)):
         config["clock"]["gradients_per_step"] = 1
     return config, rules
@@ -273,8 +283,9 @@ def _migrate_stored_conf(stored: Content) -> Content:
         for group, _, key in (one.partition(".") for one in _RETIRED_KEYS):
             if name.startswith(f"{group}/"):
                 text = re.sub(rf"(?m)^ *{key}: .*\n", "", text)
-        if name in _ADDED_LINES and _ADDED_LINES[name].split()[0] not in text:
-            text += f"{_ADDED_LINES[name]}\n"
+        text += "".join(
+            f"{one}\n" for one in _ADDED_LINES.get(name, ()) if one.split()[0] not in text
+        )
         if name == "runtime/flower.yaml":
             text = re.sub(r"(?m)^timeout_seconds: 600\b", "timeout_seconds: null", text)
         files[name] = text

@@ -33,12 +33,16 @@ class CausalLM(nn.Module):
         model: What `AutoModelForCausalLM.from_pretrained` returns, optionally with peft adapters.
         has_stored_base: Whether the base model can be reloaded by its name. If so, a run folder
             stores only the adapters.
+        commit: The base model's commit on the Hugging Face Hub; None for a local folder.
     """
 
-    def __init__(self, model: nn.Module, has_stored_base: bool = False) -> None:
+    def __init__(
+        self, model: nn.Module, has_stored_base: bool = False, commit: str | None = None
+    ) -> None:
         super().__init__()
         self.model = model
         self.has_stored_base = has_stored_base
+        self.commit = commit
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the logits."""
@@ -53,6 +57,7 @@ def causal_lm(
     lora: Mapping[str, Any] | None = None,
     frozen_dtype: str | torch.dtype | None = None,
     gradient_checkpointing: bool = False,
+    revision: str | None = None,
 ) -> CausalLM:
     """Return a pretrained model that predicts the next token at every position, in float32.
 
@@ -67,6 +72,8 @@ def causal_lm(
         frozen_dtype: "bfloat16" or "float16" loads and keeps the frozen base model of the adapters
             in that dtype; None keeps it in float32.
         gradient_checkpointing: Whether the backward pass recomputes each layer's activations.
+        revision: A branch, tag or commit on Hugging Face; None for the latest version. Saved
+            adapters name the commit.
 
     Raises:
         ImportError: transformers or peft is missing.
@@ -79,7 +86,7 @@ def causal_lm(
         log.warning("frozen_dtype has no effect with lora=None, which freezes no parameters")
         storage = None
     with _silence_hugging_face():
-        model = _load_pretrained(str(name), storage or torch.float32)
+        model, commit = _load_pretrained(str(name), revision, storage or torch.float32)
         if storage is not None:
             enable_upcasting(model.requires_grad_(False), storage)
             cast_model(model, torch.float32)
@@ -87,10 +94,14 @@ def causal_lm(
         _check_causal(name, model)
         # peft would round the initial adapters to the dtype of their base layers.
         with nullcontext() if storage is None else upcast_parameters_on_use(storage, torch.float32):
-            model = model if settings is None else _add_lora_adapters(model, settings)
+            model = (
+                model
+                if settings is None
+                else _add_lora_adapters(model, settings | {"revision": commit})
+            )
     if gradient_checkpointing:
         enable_gradient_checkpointing(model)
-    return CausalLM(model, has_stored_base=settings is not None)
+    return CausalLM(model, has_stored_base=settings is not None, commit=commit)
 
 
 def _parse_lora_settings(lora: Mapping[str, Any]) -> dict[str, Any]:
@@ -135,14 +146,15 @@ def _silence_hugging_face() -> Iterator[None]:
             transformers_logging.enable_progress_bar()
 
 
-def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
-    """Load a causal language model from a local folder or the Hugging Face Hub.
+def _load_pretrained(name: str, revision: str | None, dtype: torch.dtype) -> tuple[Any, str | None]:
+    """Load a causal language model from a folder or the Hub; return it and any commit.
 
     Raises:
         ValueError: The folder holds peft adapters instead of a whole model, or the model cannot be
             read, has no causal architecture, or lacks some weights.
     """
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, AutoModelForCausalLM
+    from transformers.utils import cached_file
 
     folder = Path(name).expanduser()
     if (folder / "adapter_config.json").exists():
@@ -154,12 +166,16 @@ def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
     source = str(folder.resolve()) if folder.is_dir() else name
     advice = "give a folder of save_pretrained, or a name on Hugging Face if the Hub is reachable"
     with wrap_parse_errors(Path(name), "a model of Transformers", advice):
-        config = AutoConfig.from_pretrained(source, trust_remote_code=False)
+        config = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
+        # The Hub's cache has a folder for each commit.
+        file = None if folder.is_dir() else cached_file(source, "config.json", revision=revision)
+    commit = Path(file).parent.name if file else None
     if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING:
         raise ValueError(_describe_non_causal(name, f"it is a {config.model_type}"))
     with wrap_parse_errors(Path(name), "a model of Transformers", advice):
         loaded: Any = AutoModelForCausalLM.from_pretrained(
             source,
+            revision=commit,
             dtype=dtype,
             trust_remote_code=False,
             use_kernels=False,
@@ -168,7 +184,7 @@ def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
     model, report = loaded
     if missing := sorted(report["missing_keys"]):
         raise ValueError(_describe_non_causal(name, f"it has no weights for {missing[0]}"))
-    return model
+    return model, commit
 
 
 def _check_context_and_vocabulary(

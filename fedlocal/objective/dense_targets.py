@@ -11,6 +11,7 @@ from fedlocal.objective.accuracy import get_ignore_index, unwrap_partial
 from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets, NoAugment
 from fedlocal.objective.class_criteria import TORCH_IGNORE_INDEX
 from fedlocal.objective.context_argument import takes_context
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.opt_in import find_method_owner_with_mixin
 from fedlocal.utils.run_warnings import warn
 
@@ -33,33 +34,23 @@ def detect_per_pixel_targets(
     """
     if augment == NoAugment() or len(image_shape) != 3 or y.dim() < 3 or 1 in y.shape[-2:]:
         return None
-    if y.dim() > 4 or y.shape[-2:] != image_shape[1:]:
-        _warn_of_unaugmented_targets(
-            augment,
-            y,
-            f"only targets [H, W] or [C, H, W] of the images' size {[*image_shape[1:]]} move"
-            " with their images",
-        )
-    elif find_method_owner_with_mixin(augment, "apply", MovesTargets) is None:
-        _warn_of_unaugmented_targets(
-            augment,
-            y,
-            "if the augmentation moves pixels, add fedlocal.MovesTargets to its bases",
+    problem = (
+        f"augment={augment} changes the images and leaves their targets {[*y.shape[1:]]} in place"
+    )
+    if find_method_owner_with_mixin(augment, "apply", MovesTargets) is None:
+        advice = "if the augmentation moves pixels, add fedlocal.MovesTargets to its bases"
+        warn(f"{problem}; {advice}", stacklevel=5)
+    elif y.dim() > 4 or y.shape[-2:] != image_shape[1:]:
+        refuse_deviation(
+            "unmoved_targets",
+            f"{problem}; only targets [H, W] or [C, H, W] of the images' size {[*image_shape[1:]]}"
+            " move with their images",
         )
     else:
         are_masks = _are_whole_numbers(y)
         ignored = None if y.is_floating_point() else _find_ignore_index(loss)
         return DenseTargets(are_masks, ignored)
     return None
-
-
-def _warn_of_unaugmented_targets(augment: Augment, y: Tensor, reason: str) -> None:
-    """Warn that an augmentation transforms the images but not their per-pixel targets."""
-    warn(
-        f"augment={augment} changes the images and leaves their targets {[*y.shape[1:]]} in place;"
-        f" {reason}",
-        stacklevel=6,
-    )
 
 
 def _are_whole_numbers(y: Tensor) -> bool:

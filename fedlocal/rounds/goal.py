@@ -95,7 +95,7 @@ def choose_selection_column(
             " dataset.validation_fraction=0.1, or pass validation= to simulate. A deployment has"
             f" none, and states goal.metric={column.replace('validation', 'test')} for the server's"
             f" dataset.test, or {column.replace('validation', 'client')}_mean for the sites'"
-            " held-out rows. A score that selects is too good"
+            " held-out rows with evaluate.clients=true; that score is then too good"
         )
     return column
 

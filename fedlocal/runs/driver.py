@@ -1,11 +1,13 @@
 """Assemble a run's callbacks and run its rounds, for the CLI, `simulate` and Flower."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from fedlocal.rounds.goal import find_budget
 from fedlocal.runs.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
+from fedlocal.runs.callbacks.base import Snapshot
 from fedlocal.runs.callbacks.progress_checks import (
     DurationEstimator,
     create_progress_checks,
@@ -21,6 +23,8 @@ from fedlocal.runs.results.result import Result
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun, RoundLoopSettings, Trainer
 from fedlocal.runs.warnings_file import start_saving_warnings
+from fedlocal.utils.deviations import DeviationRefused
+from fedlocal.utils.errors import list_causes
 from fedlocal.utils.run_layout import CHECKPOINT
 from fedlocal.utils.run_warnings import record_warning, show_warnings_once
 
@@ -63,6 +67,9 @@ def drive_run(
     if folder is not None:
         is_private = isinstance(trainer, SlotTrainer) and trainer.sim.account is not None
         start_saving_warnings(folder, is_private, keep_existing=bool(run.progress.history))
+    checkpoint_callbacks = _create_checkpoint_callbacks(
+        trainer, folder, checkpointing or Checkpointing(), pending_signals
+    )
     all_callbacks = [
         *recorders,
         *callbacks,
@@ -70,16 +77,14 @@ def drive_run(
             trainer.settings, progress_label, warn_of_problems, estimates_duration
         ),
         # After the recorders, so that a kill in between repeats a round and does not lose it.
-        *_create_checkpoint_callbacks(
-            trainer, folder, checkpointing or Checkpointing(), pending_signals
-        ),
+        *checkpoint_callbacks,
     ]
+    # A refusal within a round saves the states from before it.
+    may_refuse = isinstance(trainer, SlotTrainer) and trainer.sim.objective.writes.needs_watch
     with Callbacks(trainer, run.progress, all_callbacks) as dispatcher:
-        run_rounds(
-            run,
-            dispatcher.after_round,
-            free_old_states=not list_snapshot_keeping_callbacks(callbacks),
-        )
+        with _save_checkpoint_on_refusal(run, checkpoint_callbacks[0]):
+            keeps_states = may_refuse or list_snapshot_keeping_callbacks(callbacks)
+            run_rounds(run, dispatcher.after_round, free_old_states=not keeps_states)
         run.progress = trainer.conclude(run.progress)
         budget = find_budget(trainer.settings.goal)
         if reason := run.progress.state.divergence:
@@ -90,6 +95,18 @@ def drive_run(
             warn_if_under_or_over_budget(budget, run.progress.history)
         if save_result is not None:
             save_result(trainer.build_result(run.progress))
+
+
+@contextmanager
+def _save_checkpoint_on_refusal(run: ActiveRun, saver: Callback) -> Iterator[None]:
+    """Save the completed rounds if the next one is refused. Ranks keep their last checkpoint."""
+    try:
+        yield
+    except Exception as error:
+        is_refusal = any(isinstance(one, DeviationRefused) for one in list_causes(error))
+        if is_refusal and isinstance(saver, Checkpoints) and run.progress.history:
+            saver.save(Snapshot(run.trainer, run.progress))
+        raise
 
 
 def _create_progress_callbacks(

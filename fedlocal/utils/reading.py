@@ -4,6 +4,7 @@ Only regular files are opened, since a pipe may never end. A file that unpacks t
 own size is refused before it fills the memory. Nothing in a file is executed or unpickled.
 """
 
+import codecs
 import gzip
 import io
 import json
@@ -15,14 +16,12 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import webencodings
+
 from fedlocal.utils.memory import is_out_of_memory
-from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.text_encoding import detect_encoding
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
-
-log = get_logger(__name__)
 
 # Values may take this many times the bytes of their file. Published datasets take up to 30 times;
 # a decompression bomb takes 1000 times.
@@ -223,35 +222,44 @@ def read_decompressed_bytes(path: Path) -> bytes:
     return unpacked.getvalue()
 
 
-def read_text(path: Path, zeros_are_text: bool = False) -> str:
-    """Read a whole text file, gzipped or not, detecting its encoding and normalizing line endings.
-
-    Args:
-        path: A file in UTF-8, in UTF-16, which is the "Unicode text" of spreadsheets, or in UTF-32.
-        zeros_are_text: Whether zero bytes are NUL characters, which a text corpus may contain. By
-            default, many zero bytes are taken as a sign of UTF-16.
+def read_text(path: Path) -> str:
+    """Read a whole text file, gzipped or not, as `decode_text` does without a setting.
 
     Raises:
         FileNotFoundError: `path` does not exist.
         ValueError: The file is not a regular file, is too large, is a damaged gzip file, or has
             another encoding.
     """
-    content = read_decompressed_bytes(path)
-    mark, encoding = detect_encoding(content, zeros_are_text=zeros_are_text)
+    return decode_text(path, read_decompressed_bytes(path), "utf-8")[0]
+
+
+def decode_text(path: Path, content: bytes, encoding: str | None) -> tuple[str, str]:
+    """Return the text of a file with line feeds as its line ends, and the codec that decoded it.
+
+    Args:
+        path: The file, for the message.
+        content: Its bytes. A byte order mark of UTF-8 or UTF-16 takes precedence over `encoding`.
+        encoding: One of Python's codecs. None is UTF-8 where the user could state another one.
+
+    Raises:
+        FileRefused: There is no such codec, or the bytes do not fit it.
+    """
     try:
-        text = str(memoryview(content)[mark:], encoding)
+        codec = codecs.lookup(encoding or "utf-8")
+        if codec.name.startswith("utf-32"):
+            # Its mark begins with that of UTF-16.
+            text = content.decode(codec.name).removeprefix("\ufeff")
+        else:
+            text, used = webencodings.decode(content, webencodings.Encoding("", codec), "strict")
+            codec = used.codec_info
+    except LookupError:
+        raise FileRefused(f"there is no encoding {encoding!r}; try 'cp1252'") from None
     except UnicodeDecodeError as error:
-        raise ValueError(
-            f"{path}: not UTF-8 text ({error.reason} at byte {mark + error.start}); save it as"
-            " UTF-8"
-        ) from None
-    if zeros_are_text and (likely := detect_encoding(content).name) != encoding:
-        log.warning(
-            "%s: its zero bytes are read as characters; if it is text in %s, save it as UTF-8",
-            path,
-            likely,
-        )
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+        line = len(error.object[: error.start + 1].splitlines())
+        advice = ", or state its encoding, as in dataset.encoding=cp1252" * (encoding is None)
+        problem = f"{path}, line {line}: not text in {encoding or 'utf-8'}"
+        raise FileRefused(f"{problem}; save the file as UTF-8{advice}") from None
+    return text.replace("\r\n", "\n").replace("\r", "\n"), codec.name
 
 
 def read_numeric_table(path: Path) -> list[list[float]]:

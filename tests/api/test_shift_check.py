@@ -47,9 +47,11 @@ def test_a_model_of_transformers_is_refused():
         simulate(CausalLM(Pretrained(50, 50)), [COPIED] * 2)
 
 
-def test_another_model_gets_a_warning(caplog):
-    simulate(nn.Embedding(50, 50), [COPIED] * 2)
-    assert "the training targets equal the input tokens" in caplog.text
+def test_another_model_is_refused_unless_the_copies_are_accepted():
+    with pytest.raises(ValueError, match="the training targets equal the input tokens"):
+        simulate(nn.Embedding(50, 50), [COPIED] * 2)
+    with fedlocal.accept("copied_targets"):
+        assert simulate(nn.Embedding(50, 50), [COPIED] * 2).is_finished
 
 
 @pytest.mark.extended
@@ -67,5 +69,6 @@ def test_a_loss_that_shifts_by_itself_and_repeated_tokens_run(caplog):
 @pytest.mark.parametrize(("pair", "warns"), [(COPIED, True), (SHIFTED, False)])
 def test_short_answers_are_counted_together(caplog, answer, pair, warns):
     targets = pair[1].masked_fill(torch.arange(8) < 8 - answer, -100)
-    simulate(nn.Embedding(50, 50), [(pair[0], targets)], loss=CrossEntropy(ignore_index=-100))
+    with fedlocal.accept("copied_targets"):
+        simulate(nn.Embedding(50, 50), [(pair[0], targets)], loss=CrossEntropy(ignore_index=-100))
     assert ("equal the input tokens" in caplog.text) == warns

@@ -30,7 +30,7 @@ MAY_DIFFER = (
     "availability", "batch_order",
     # Local steps do not read these.
     "guard", "evaluate", "metrics", "diagnostics", "goal", "checkpoint", "spill", "tracking",
-    "callbacks", "name", "baselines", "experiment",
+    "callbacks", "name", "baselines", "experiment", "accept",
 )  # fmt: skip
 
 

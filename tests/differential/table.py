@@ -39,12 +39,18 @@ IDIOMS = dict(
 # Rows of an idiom, its modes and a pattern of the message. All other runs must equal the plain
 # loop and give no warning.
 REFUSALS = [
+    ("BufferRegisteredInTrain", ["method"], "head.previous .* the working copy resets it"),
+    ("CarriedHiddenState", ["method"], "layer.hidden .* the working copy resets it"),
     ("CarriedHiddenState", BUILT_IN, "the model or the loss keeps state"),
     ("ClampedTemperature", BUILT_IN, "forward writes to .* parameter"),
     ("CollectedFeatures", BUILT_IN, "the model cannot be copied"),
     ("ComplexWeights", BUILT_IN, "layer.response is complex64"),
     ("DataDependentInitialization", BUILT_IN, "writes to the parameter layer.bias"),
     ("DerivedRecurrentWeight", BUILT_IN, "copied with the attribute layer.cell.weight_hh"),
+    ("FrozenInOneRound", ["method"], "requires_grad .* the working copy resets it"),
+    ("GradientWarmup", BUILT_IN, "forward changes the attribute layer.steps"),
+    ("GradientWarmup", ["method"], "layer.steps .* the working copy resets it"),
+    ("LiveStateDict", METHOD, "'weights'.* shares memory with server.model"),
     ("MaskedWeights", BUILT_IN, "writes to the parameter layer.weight"),
     ("MergedAdapter", BUILT_IN, "changes the frozen parameter layer.weight"),
     ("MomentumEncoder", BUILT_IN, "parameter layer.target.weight"),
@@ -55,18 +61,12 @@ REFUSALS = [
     ("ResizedScales", BUILT_IN, "changes the size of .* layer.scales"),
     ("ResizedScales", METHOD, "layer.scales. in another shape"),
     ("RunningCenter", BUILT_IN, "a loss must keep none"),
+    ("RunningCenter", METHOD, "the buffer center of the loss changes"),
+    ("ScaledAccumulation", METHOD, "gradients are cleared between rounds"),
     ("StatisticsAsParameters", BUILT_IN, "writes to the parameter layer.running_mean"),
 ]
 # Warnings of runs that differ from the plain loop.
 DIFFERENCES = [
-    ("BufferRegisteredInTrain", ["method"], "head.previous .* the working copy resets it"),
-    ("CarriedHiddenState", ["method"], "layer.hidden .* the working copy resets it"),
-    ("FrozenInOneRound", ["method"], "requires_grad .* the working copy resets it"),
-    ("GradientWarmup", BUILT_IN, "forward changes the attribute layer.steps"),
-    ("GradientWarmup", ["method"], "layer.steps .* the working copy resets it"),
-    ("LiveStateDict", METHOD, "'weights'.* shares memory with server.model"),
-    ("RunningCenter", METHOD, "the buffer center of the loss changes"),
-    ("ScaledAccumulation", METHOD, "gradients are cleared between rounds"),
     ("UnusedParameter", BUILT_IN, "layer.bias got no gradient"),
 ]
 # Warnings about a likely mistake, in runs that equal the plain loop.

@@ -21,12 +21,12 @@ ROWS = re.findall(r"^\| `(\w+)` \|.*\| (\S*) \|$", TABLES, re.M)
 GRADES = ["differs", "code", "independent", "composed", "transcribed", "paper", "reading"]
 # Comparisons that left no stored weights.
 UNSTORED = {
-    "differs": "fedams",
+    "differs": "demo ef21 ef21_bc fedams sparse_loco",
     "code": (
-        "async_diloco beer choco_sgd demo ditto ef21 ef21_bc ef_sign_sgd fedacg fedala feddecorr"
+        "async_diloco beer choco_sgd ditto ef_sign_sgd fedacg fedala feddecorr"
         " feddyn fedexp fedlesam fednova fedntd fedproto fedprox fedrs fedsmoo fedspeed flex_lora"
         " flora halos hierarchical_fedavg mifa moon muloco noloco pfedme qffl qg_dsgdm relay_sgd"
-        " scaffnew sign_sgd sparse_loco sparta"
+        " scaffnew sign_sgd sparta"
     ),
     "paper": "decoupled_diloco des_loc local_adam scaffold",
 }

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from fedlocal.config.compose import compose
+from fedlocal.data.loaders.nodes import local_tables
 from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.data.tables.machines import first_line
 from fedlocal.flower import node_models
 from fedlocal.flower.client import handlers, node_build, site_split
 from fedlocal.flower.server import node_overrides, server_run
@@ -61,7 +61,7 @@ def machines_compose_once(monkeypatch):
 @pytest.fixture
 def tables_are_parsed_once(monkeypatch):
     """Give sites a copy of a lab's first table as it was parsed; all other files are read anew."""
-    read = first_line.read_table_file
+    read = local_tables.read_table_file
 
     def read_or_copy(path, **options):
         path = Path(path)
@@ -75,7 +75,7 @@ def tables_are_parsed_once(monkeypatch):
             find_line=lambda row: read(path, **options).find_line(row),
         )
 
-    monkeypatch.setattr(first_line, "read_table_file", read_or_copy)
+    monkeypatch.setattr(local_tables, "read_table_file", read_or_copy)
 
 
 @pytest.fixture(autouse=True)

@@ -89,7 +89,7 @@ def test_sequences_are_scored_in_parts(monkeypatch):
     x = torch.randint(5, (300, 4), generator=DRAWS)
     model = RoundsLargeBatches(nn.Embedding(5, 5), 2)
     loss = fedlocal.CrossEntropy(class_dim=-1)
-    assert largest_batch(model, x, x, loss=loss) <= 8
+    assert largest_batch(model, x, x.roll(1, 1), loss=loss) <= 8
 
 
 @pytest.mark.extended

@@ -45,20 +45,20 @@ def test_targets_get_their_public_names_and_retired_keys_are_dropped():
         "batch_order=epoch",
         "experiment=fl_simulator_cifar10",
     ]
-    assert origin["superseded_rules"] == []
+    assert origin["superseded_rules"] == ["guesses"]
 
 
 def test_a_users_own_dataset_keeps_its_argument_named_reading():
     config = {"dataset": {"_target_": "mine.load", "reading": 1}}
     origin = upgrade_origin("0.10.0", config, ["+dataset.reading=1"])
-    assert origin["config"]["dataset"] == config["dataset"]
+    assert origin["config"]["dataset"] == config["dataset"] | {"stream": False}
     assert origin["overrides"] == ["+dataset.reading=1"]
 
 
 def test_a_users_target_in_a_built_in_option_loses_the_retired_key_of_that_option():
     config = {"dataset": {"_target_": "mine.load", "reading": 3}}
     origin = upgrade_origin("0.10.0", config, ["dataset=npz", "dataset._target_=mine.load"])
-    assert origin["config"]["dataset"] == {"_target_": "mine.load"}
+    assert origin["config"]["dataset"] == {"_target_": "mine.load", "stream": False}
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,11 @@ def test_a_setting_is_stated_only_for_the_releases_that_lacked_it(version, rate)
             {"strategy": {"_target_": "strategies.fedproto", "by_steps": True}},
             ["prototypes"],
         ),
-        ("0.10.0", {"dataset": {"_target_": "fedlocal.data.npz", "reading": 1}}, ["parser"]),
+        (
+            "0.10.0",
+            {"dataset": {"_target_": "fedlocal.data.npz", "reading": 1}},
+            ["parser", "guesses"],
+        ),
     ],
 )
 def test_the_rules_follow_from_the_release_and_the_settings(version, config, rules):

@@ -146,9 +146,9 @@ def test_a_users_augmentation_moves_masks_or_gets_a_warning():
         run(*arguments, augment=UpsideDown())
 
 
-def test_masks_of_another_size_get_a_warning():
+def test_masks_of_another_size_are_refused():
     model = nn.Sequential(pixelwise(0.3, -0.2), nn.MaxPool2d(3))
-    with pytest.warns(UserWarning, match=r"leaves their targets \[2, 3\] in place"):
+    with pytest.raises(ValueError, match=r"leaves their targets \[2, 3\] in place"):
         run(model, clients(lambda x: signs(x)[:, ::3, ::3]), augment=CropFlip(2))
 
 

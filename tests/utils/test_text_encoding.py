@@ -1,4 +1,4 @@
-"""Every reader of a user's text file gives the same result in every Unicode encoding."""
+"""Every reader of a user's text file gives the same result in UTF-8 and in UTF-16 with a mark."""
 
 import gzip
 import json
@@ -45,8 +45,7 @@ RUNNING_TEXT = {
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "mark", "codec"),
-    [(kind, *each) for kind in FORMATS for each in MARKED + WITH_ZEROS]
-    + [(kind, *each) for kind in RUNNING_TEXT for each in MARKED],
+    [(kind, *each) for kind in FORMATS | RUNNING_TEXT for each in MARKED],
 )
 def test_the_encoding_changes_nothing(tmp_path, kind, mark, codec):
     (content, read), path = (FORMATS | RUNNING_TEXT)[kind], tmp_path / "a.txt"
@@ -58,7 +57,7 @@ def test_the_encoding_changes_nothing(tmp_path, kind, mark, codec):
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 @pytest.mark.parametrize("header", ["", "2 2\n"])
-@pytest.mark.parametrize(("mark", "codec"), MARKED[1:] + WITH_ZEROS)
+@pytest.mark.parametrize(("mark", "codec"), MARKED)
 def test_word_vectors(tmp_path, mark, codec, header, pack):
     (tmp_path / "v").write_bytes(pack((mark + header + VECTORS).encode(codec)))
     words, vectors = read_word_vectors(tmp_path / "v")
@@ -67,10 +66,27 @@ def test_word_vectors(tmp_path, mark, codec, header, pack):
 
 
 @pytest.mark.parametrize(("mark", "codec"), WITH_ZEROS)
-def test_running_text_keeps_its_zero_bytes_with_a_warning(tmp_path, caplog, mark, codec):
-    (tmp_path / "a.txt").write_bytes((mark + "abc" * 9).encode(codec))
-    assert data.tokens(tmp_path / "a.txt", 2, test_fraction=0).num_tokens == 4
-    assert f"zero bytes are read as characters; if it is text in {codec}" in caplog.text
+@pytest.mark.parametrize("read", [table, RUNNING_TEXT["tokens"][1]])
+def test_wide_characters_are_not_read_as_zeros(tmp_path, mark, codec, read):
+    (tmp_path / "a.txt").write_bytes((mark + "size,y\n1,2\n3,4\n").encode(codec))
+    with pytest.raises(ValueError, match="save the file as UTF-8"):
+        read(tmp_path / "a.txt")
+
+
+@pytest.mark.parametrize("kind", ["json", "toml", "table", "arff", "text_csv", "text"])
+def test_another_encoding_is_refused_with_its_line(tmp_path, kind):
+    content, read = (FORMATS | RUNNING_TEXT)[kind]
+    (tmp_path / "a.txt").write_bytes(content.encode("cp1252"))
+    line = next(at for at, one in enumerate(content.split("\n"), 1) if not one.isascii())
+    with pytest.raises(ValueError, match=f"line {line}: not text in utf-8; save the file as UTF-8"):
+        read(tmp_path / "a.txt")
+
+
+@pytest.mark.parametrize("codec", ["cp1250", "cp852", "utf-16-le", "utf-32", "utf-32-be"])
+def test_any_codec_can_be_stated(tmp_path, codec):
+    (tmp_path / "a.csv").write_bytes("site,age,y\nDvůr,50,0\nBrno,61,1\n".encode(codec))
+    table = data.read_table(tmp_path / "a.csv", client="site", encoding=codec)
+    assert table.client_names == ("Brno", "Dvůr")
 
 
 def test_zeros_at_the_end_of_a_file_do_not_make_it_utf_16(tmp_path):

@@ -18,6 +18,7 @@ from torch.utils.data import (
 )
 
 from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import use_global_seed
 
@@ -149,13 +150,14 @@ def _describe_unused_options(options: LoaderOptions, for_evaluation: bool) -> It
 def _subset_from_sampler_indices(dataset: Any, rows: list[int], dataset_name: str) -> Subset[Any]:
     """Return `Subset(dataset, rows)` for the indices that a `DataLoader`'s sampler has yielded.
 
-    If an index is repeated, a warning with the dataset's `dataset_name` is logged.
+    A repeated index is refused, with the `dataset_name` in the message.
     """
     if len({*rows}) < len(rows):
-        log.warning(
-            "%s: the sampler repeats examples. Each copy adds to the client's weight, and held-out"
-            " examples may have copies in training; oversample with a WeightedRandomSampler",
-            dataset_name,
+        refuse_deviation(
+            "copies",
+            f"{dataset_name}: the sampler repeats examples. Each copy adds to the client's weight,"
+            " and held-out examples may have copies in training; oversample with a"
+            " WeightedRandomSampler",
         )
     return Subset(dataset, rows)
 

@@ -77,7 +77,8 @@ class DatasetOpener:
     examples are collated: read on demand, and passed on as their `collate_fn` returns them.
 
     Attributes:
-        stream: Whether to stream a `Dataset` of pairs instead of loading it.
+        stream: Whether to stream a `Dataset` of pairs instead of loading it. None becomes True
+            if the training examples have random transforms.
         workers: Number of processes that read lazy examples.
         seed: Fixes the transforms of loaded examples; None leaves the global generators alone.
         pixels: Normalization of uint8 images; None for other inputs.
@@ -91,7 +92,7 @@ class DatasetOpener:
         has_drawn: Set once loading has used a global or unseeded random generator.
     """
 
-    stream: bool = False
+    stream: bool | None = None
     workers: int = 0
     seed: int | None = None
     pixels: Pixels | None = None
@@ -113,7 +114,7 @@ class DatasetOpener:
             ValueError: A set cannot be read by index, or an example that is read is invalid.
         """
         user_datasets = datasets.values()
-        wants_stream = self.stream and not all(map(is_array_dataset, user_datasets))
+        wants_stream = bool(self.stream) and not all(map(is_array_dataset, user_datasets))
         is_collated = (wants_stream and self.has_hooks) or any(
             map(self._needs_collation, user_datasets)
         )
@@ -127,6 +128,10 @@ class DatasetOpener:
             joined = self._load_into_memory(
                 datasets, seed, may_collate=wants_stream and self.is_eager
             )
+            if self.stream is None and joined.is_random and not (joined.lazy or is_evaluated):
+                self.cleanup.close()
+                self.stream, self.has_drawn = True, False
+                return self.open_datasets(datasets)
         if wants_stream and joined.lazy is None:
             joined = joined._replace(lazy=self._concatenate_lazily(datasets))
         _warn_of_dataloader_deviations(datasets, joined, is_evaluated)
@@ -284,8 +289,8 @@ def _warn_of_dataloader_deviations(
 ) -> None:
     """Warn where fedlocal reads a user's datasets differently from a plain `DataLoader` loop.
 
-    The warnings cover ignored loader options, random transforms that are applied with only one
-    seed, and the Hugging Face columns that were chosen automatically.
+    The warnings cover ignored loader options, random transforms of evaluated examples,
+    and the Hugging Face columns that were chosen automatically.
 
     Args:
         datasets: The user's datasets, keyed by display name.
@@ -298,10 +303,5 @@ def _warn_of_dataloader_deviations(
         warn_of_unused_options(loaders, for_evaluation)
     if joined.is_random and for_evaluation:
         warn_of_random_eval_transforms(name.partition(" of client")[0])
-    elif joined.is_random and joined.lazy is None:
-        log.warning(
-            "the training examples are loaded, so their random transforms are drawn only once;"
-            " stream=True, or dataset.stream=true, draws them anew in every step"
-        )
     if not for_evaluation and not isinstance(joined.x, CollatedInputs):
         log_hf_column_selection(first, name)

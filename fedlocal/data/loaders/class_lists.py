@@ -1,7 +1,7 @@
-"""Warn when datasets that are combined give the same class index to different classes."""
+"""Refuse to combine datasets that give the same class index to different classes."""
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from numbers import Integral
 from pathlib import Path
@@ -12,23 +12,20 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset
 from fedlocal.data.hf_columns import find_target_column, is_hf_dataset
 from fedlocal.data.tables.machines.class_numbering import (
     ClassNumbering,
-    describe_numbering_difference,
+    check_class_numberings,
     index_class_names,
 )
-from fedlocal.utils.run_warnings import get_logger
-
-log = get_logger(__name__)
 
 SHARED_CLASSES_ADVICE = "give all of them one list of classes"
 
 
-def warn_of_dataset_class_conflicts(datasets_by_name: Mapping[str, Any]) -> None:
-    """Warn if datasets that will be combined map class names to different label indices.
+def check_class_lists(datasets_by_name: Mapping[str, Any]) -> None:
+    """Refuse datasets that will be combined if they number their classes differently.
 
     `datasets_by_name` holds the Hugging Face or torch datasets, keyed by their names in the
-    warning.
+    message.
     """
-    _warn_of_numbering_conflict(list_class_numberings(datasets_by_name), SHARED_CLASSES_ADVICE)
+    check_class_numberings(list_class_numberings(datasets_by_name), SHARED_CLASSES_ADVICE)
 
 
 def list_class_numberings(datasets_by_name: Mapping[str, Any]) -> list[ClassNumbering]:
@@ -55,8 +52,8 @@ def _collect_class_numberings(
     return [*distinct.values()]
 
 
-def warn_of_parquet_class_conflicts(files: Sequence[Path]) -> None:
-    """Warn if the Hugging Face metadata of Parquet files number the classes differently."""
+def check_parquet_class_lists(files: Sequence[Path]) -> None:
+    """Refuse Parquet files whose Hugging Face metadata number the classes differently."""
     files = [file for file in dict.fromkeys(files) if file.suffix == ".parquet" and file.is_file()]
     classes_by_file = (
         {file: _read_parquet_classes(file) for file in files} if len(files) > 1 else {}
@@ -66,27 +63,7 @@ def warn_of_parquet_class_conflicts(files: Sequence[Path]) -> None:
             ClassNumbering(f"{file}, column {column}", index_class_names(names.get(column, ())))
             for file, names in classes_by_file.items()
         )
-        _warn_of_numbering_conflict(
-            numberings, "store the names themselves, or use dataset=huggingface"
-        )
-
-
-def _warn_of_numbering_conflict(numberings: Iterable[ClassNumbering], advice: str) -> None:
-    """Warn if two datasets' mappings from class name to label index disagree.
-
-    Only the first disagreement is logged, followed by the remedy `advice`.
-    """
-    earlier = list[ClassNumbering]()
-    names = set[str]()
-    for numbering in numberings:
-        for other in earlier:
-            if difference := describe_numbering_difference(other, numbering):
-                log.warning("%s; labels are joined by number, so %s", difference, advice)
-                return
-        # Thousands of clients are not compared in pairs.
-        if numbering.numbers.keys() - names:
-            earlier.append(numbering)
-            names.update(numbering.numbers)
+        check_class_numberings(numberings, "store the names themselves, or use dataset=huggingface")
 
 
 def _find_nested_class_numberings(
@@ -126,9 +103,8 @@ def _read_class_numbering(dataset_name: str, dataset: Any) -> ClassNumbering:
 
     The source is a Hugging Face `ClassLabel`, or the attribute `class_to_idx` or `classes`.
 
-    Two mappings that are both marked `is_strict` must use the same class names. Only two sources
-    get that mark: a `ClassLabel`, and a `class_to_idx` that counts 0, 1, 2, ... and does not belong
-    to a wrapper such as `Subset`.
+    Only two sources are marked `is_strict`: a `ClassLabel`, and a `class_to_idx` that counts
+    0, 1, 2, ... and does not belong to a wrapper such as `Subset`.
     """
     if is_hf_dataset(dataset):
         is_transformed = dataset.format["type"] == "custom"

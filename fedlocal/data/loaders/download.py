@@ -1,7 +1,9 @@
 """Locate and download dataset files, and read MNIST's IDX format."""
 
 import math
+import os
 import re
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -73,6 +75,15 @@ def read_idx(path: Path) -> NDArray[np.uint8]:
         )
     with wrap_parse_errors(path, "an idx file of images or labels"):
         return values.reshape(shape)
+
+
+def lock_downloads(root: Path, may_download: bool) -> AbstractContextManager[object]:
+    """Keep other processes from downloading into a folder while this one checks and reads it."""
+    from filelock import FileLock
+
+    if not may_download or (root.exists() and not os.access(root, os.W_OK)):
+        return nullcontext()
+    return FileLock(root / ".download.lock")
 
 
 def download_with_torchvision(class_name: str, root: Path, name: str, **options: str | bool) -> Any:

@@ -34,7 +34,9 @@ class UnsplitTable(NamedTuple):
         # An array of all rows' names would take more memory than the examples.
         encoded = self.table[column].dictionary_encode().combine_chunks()
         distinct = np.array(encoded.dictionary.to_pylist())
-        names, name_indices = factorize_names(distinct, f"{self.source}: {column}")
+        names, name_indices = factorize_names(
+            distinct, f"{self.source}: {column}", are_published=True
+        )
         return names, name_indices[encoded.indices.to_numpy()]
 
 

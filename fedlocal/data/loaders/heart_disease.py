@@ -13,7 +13,6 @@ keep all and impute. A cholesterol or blood pressure of 0, as all of Switzerland
 not a measurement and counts as missing. `flamby_heart` preprocesses the files as FLamby does.
 """
 
-import csv
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -26,13 +25,15 @@ from numpy.typing import NDArray
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import require_file
 from fedlocal.data.stratified_split import stratified_split
+from fedlocal.data.tables.columns import BadCell, column_to_floats
+from fedlocal.data.tables.files.frames import read_table_file
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public_file import read_public_column_metadata
 from fedlocal.data.tables.schema_check import find_schema_warnings
+from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.data.tables.target import Target
 from fedlocal.data.terms import Term
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.reading import read_text, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -230,40 +231,19 @@ def read_hospital(
     file = require_file(
         folder / f"processed.{hospital}.data", loader_name, "one of UCI's four processed files"
     )
-    with wrap_parse_errors(file, "CSV"):
-        text = read_text(file)
-        # A spreadsheet may have saved the file with another separator.
-        separator = max(",;\t", key=text.count)
-        lines = list(csv.reader(text.splitlines(), delimiter=separator))
-    rows = []
-    for number, cells in enumerate(lines, start=1):
-        if not "".join(cells).strip() or cells[0].strip() == COLUMNS[0]:
-            continue
-        while len(cells) > len(COLUMNS) + 1 and not cells[-1].strip():
-            cells.pop()
-        try:
-            rows.append(_parse_row(cells))
-        except ValueError as error:
-            raise ValueError(f"{file}, line {number}: {error}") from None
-    if not rows:
-        raise ValueError(f"{file}: no patients in the file")
-    table = np.array(rows)
+    sheet = read_table_file(file, encoding="utf-8", names=COLUMNS[:1])
+    if sheet.frame.shape[1] != len(COLUMNS) + 1:
+        raise ValueError(f"{file}: {sheet.frame.shape[1]} columns; {len(COLUMNS) + 1} needed")
+    frame = sheet.frame.set_axis([*COLUMNS, "target"], axis=1)
+    with add_location_to_cell_errors([sheet]):
+        table = np.column_stack([column_to_floats(cells) for _, cells in frame.items()])
+        for name in (*REQUIRED_COLUMNS, "target"):
+            if frame[name].hasnans:
+                raise BadCell(frame[name][frame[name].isna()], "but every patient needs a value")
+        for name, levels in (CATEGORY_LEVELS | {"target": (0, 1, 2, 3, 4)}).items():
+            if (is_other := frame[name].notna() & ~frame[name].isin(levels)).any():
+                raise BadCell(frame[name][is_other], f"which is none of {levels}")
     return table[:, :-1], (table[:, -1] > 0).astype(np.int64)
-
-
-def _parse_row(cells: list[str]) -> list[float]:
-    """Parse and validate one patient's 13 columns and target; "?" becomes NaN."""
-    if len(cells) != len(COLUMNS) + 1:
-        raise ValueError(f"{len(cells)} columns; {len(COLUMNS) + 1} needed")
-    values = [float("nan" if cell.strip() == "?" else cell) for cell in cells]
-    for name, value in zip(COLUMNS, values[:-1], strict=True):
-        if name in CATEGORY_LEVELS and not np.isnan(value) and value not in CATEGORY_LEVELS[name]:
-            raise ValueError(f"{name} is {value:g}; it must be one of {CATEGORY_LEVELS[name]} or ?")
-        if name in REQUIRED_COLUMNS and np.isnan(value):
-            raise ValueError(f"{name} is missing")
-    if values[-1] not in (0, 1, 2, 3, 4):
-        raise ValueError(f"the target is {cells[-1]}; it must be 0 to 4")
-    return values
 
 
 def _fit_statistics(table: FloatArray) -> _ColumnStatistics:

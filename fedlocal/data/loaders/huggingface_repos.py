@@ -5,6 +5,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,8 @@ from fedlocal.data.loaders.huggingface_classes import (
     read_parquet_hf_schema,
 )
 from fedlocal.data.loaders.huggingface_folders import list_json_and_csv_files, list_parquet_files
+from fedlocal.data.loaders.huggingface_splits import refuse_partial_data
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -43,8 +46,7 @@ def load_hub_splits(
         read_folder: Reads the repository's files where `hf download` has put them, if `datasets`
             has no copy of its own.
         match_classes_by_name: Whether to reread the files with `read_folder` if shards have
-            different class lists, so that classes are matched by name. False keeps the indices and
-            warns.
+            different class lists, so that classes are matched by name. False refuses them.
 
     Returns:
         A `datasets.Dataset` for each split name.
@@ -56,19 +58,23 @@ def load_hub_splits(
     _check_repo_name(repo)
     try:
         splits, commit = _load_splits_and_commit(repo, subset, revision, download)
-    except (OSError, ValueError) as error:
-        # With a connection to the Hub, an error is no reason to read an older copy.
-        may_use_cache = not download or isinstance(error, ConnectionError)
-        snapshot = _find_cached_snapshot(repo, revision) if may_use_cache else None
+    except (OSError, ValueError):
+        # A failed download leaves a part of the files.
+        snapshot = None if download else _find_cached_snapshot(repo, revision)
         if snapshot is None:
             raise
+        _check_snapshot(repo, snapshot)
         log.warning("%s: commit %s, from %s", repo, snapshot.name, snapshot.parents[1])
         return read_folder(snapshot)
     snapshot = _find_cached_snapshot(repo, commit) if commit else None
     if snapshot and _has_class_conflicts(snapshot):
         if match_classes_by_name:
             return read_folder(snapshot)
-        log.warning("%s: its files have different class lists, but are joined by number", repo)
+        refuse_deviation(
+            "class_lists",
+            f"{repo}: its files have different class lists, but are joined by number; choose"
+            " another dataset.revision",
+        )
     return splits
 
 
@@ -101,6 +107,26 @@ def _find_cached_snapshot(repo: str, revision: str | None) -> Path | None:
     if snapshot and (list_parquet_files(snapshot) or list_json_and_csv_files(snapshot)):
         return snapshot
     return None
+
+
+def _check_snapshot(repo: str, snapshot: Path) -> None:
+    """Refuse a cached copy whose folders of data lack a file, if the cache has the Hub's list."""
+    from huggingface_hub import snapshot_download
+
+    files = chain(list_parquet_files(snapshot), *list_json_and_csv_files(snapshot))
+    patterns = {
+        file.with_name(f"*{file.suffix}").relative_to(snapshot).as_posix() for file in files
+    }
+    try:
+        snapshot_download(
+            repo,
+            repo_type="dataset",
+            revision=snapshot.name,
+            allow_patterns=[*patterns],
+            local_files_only=True,
+        )
+    except OSError as error:
+        refuse_partial_data(snapshot, f"is not whole ({str(error)[:200]})")
 
 
 def _has_class_conflicts(snapshot: Path) -> bool:
@@ -186,7 +212,8 @@ def _translate_load_error(error: Exception, repo: str, download: bool) -> Except
         if download:
             return ConnectionError(
                 f"{repo} cannot be downloaded, because the Hugging Face Hub cannot be reached;"
-                f" check the network and HF_HUB_OFFLINE, or {_LOCAL_COPY_ADVICE}"
+                " check the network and HF_HUB_OFFLINE, read a cached copy with"
+                f" dataset.download=false, or {_LOCAL_COPY_ADVICE}"
             )
         return FileNotFoundError(
             f"{repo} is not in the Hugging Face cache; add dataset.download=true,"

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.data.loaders.text.json_records import JSON_SUFFIXES, read_records
-from fedlocal.data.tables.files.frames import read_table_file, warn_of_almost_numeric_columns
+from fedlocal.data.tables.files.frames import read_table_file
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_warnings import get_logger
 
@@ -17,12 +17,15 @@ CSV_SUFFIXES = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
 _ValuesByColumn = dict[str, list[Any]]
 
 
-def read_tables(files: Sequence[Path], client_column: str | None) -> list[Any]:
+def read_tables(
+    files: Sequence[Path], client_column: str | None, encoding: str | None
+) -> list[Any]:
     """Read each JSON or CSV file as a `pyarrow.Table`, inferring column types across all files.
 
     Args:
         files: JSON files or CSV files.
         client_column: Column that names clients, in which 007 and 7 are different names.
+        encoding: The codec of CSV files; see `decode_text`.
 
     Raises:
         ValueError: A file cannot be read, or has no rows.
@@ -31,7 +34,9 @@ def read_tables(files: Sequence[Path], client_column: str | None) -> list[Any]:
 
     is_json = files[0].name.lower().endswith(JSON_SUFFIXES)
     parts = (
-        [*map(_read_json_columns, files)] if is_json else _read_csv_columns(files, client_column)
+        [*map(_read_json_columns, files)]
+        if is_json
+        else _read_csv_columns(files, client_column, encoding)
     )
     sizes = [len(next(iter(part.values()), ())) for part in parts]
     if 0 in sizes:
@@ -65,7 +70,9 @@ def _read_json_columns(file: Path) -> _ValuesByColumn:
     return {name: [record.get(name) for record in records] for name in names}
 
 
-def _read_csv_columns(files: Sequence[Path], client_column: str | None) -> list[_ValuesByColumn]:
+def _read_csv_columns(
+    files: Sequence[Path], client_column: str | None, encoding: str | None
+) -> list[_ValuesByColumn]:
     """Read CSV files, and return for each a dict from column name to values (None if missing).
 
     A column that is text in any file is read as text in all. `client_column` is the column of
@@ -74,7 +81,8 @@ def _read_csv_columns(files: Sequence[Path], client_column: str | None) -> list[
 
     def read_sheets(texts: set[str]) -> list[Any]:
         return [
-            read_table_file(file, header=True, texts=texts, client=client_column) for file in files
+            read_table_file(file, header=True, encoding=encoding, texts=texts, client=client_column)
+            for file in files
         ]
 
     def find_text_columns(sheet: Any) -> set[str]:
@@ -82,7 +90,9 @@ def _read_csv_columns(files: Sequence[Path], client_column: str | None) -> list[
 
     sheets = read_sheets(set())
     for sheet in sheets:
-        warn_of_almost_numeric_columns(sheet.path, sheet.non_numeric)
+        # Such an input is refused later, beside the other columns of numbers.
+        for name, cells in sheet.non_numeric.items():
+            log.warning("%s: the column %s is text because of %s", sheet.path, name, cells)
         if sheet.notes:
             log.warning("%s: read as %s", sheet.path, sheet.notes)
     texts = set[str]().union(*map(find_text_columns, sheets))

@@ -6,10 +6,12 @@ scikit-learn do. Source: Chang and Lin. LIBSVM. 2011.
 https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/
 """
 
-from itertools import pairwise
-from math import isfinite
+from bisect import bisect_left
+from io import BytesIO
+from itertools import chain
+from math import prod
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -19,7 +21,11 @@ from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.columns import format_name_list
-from fedlocal.utils.reading import check_unpacked_size, read_text, wrap_memory_errors
+from fedlocal.utils.reading import (
+    check_unpacked_size,
+    read_text,
+    wrap_memory_errors,
+)
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -66,10 +72,16 @@ def libsvm(
         )
     is_regression = task == "regression"
     with wrap_memory_errors(path):
-        parsed = [_parse_file(file, num_features, is_regression) for file in files]
-        x = _build_dense_matrix(files, parsed, num_features)
-    targets = np.concatenate([each.labels for each in parsed])
-    num_train = len(parsed[0].labels)
+        x, labels_by_file = _read_files(files, num_features)
+    targets = np.concatenate(labels_by_file)
+    num_train = len(labels_by_file[0])
+    if not np.isfinite(targets).all():
+        raise ValueError(f"{path}: a label is not a finite number")
+    if not is_regression and (fractions := targets[targets % 1 != 0]).size:
+        raise ValueError(
+            f"{path}: label '{fractions[0]:g}' is not an integer, which class labels must be; for"
+            " regression set dataset.task=regression"
+        )
     classes, labels = np.unique(targets, return_inverse=True)
     if is_regression:
         # One class: the split takes its share of all examples.
@@ -106,22 +118,6 @@ def libsvm(
     )
 
 
-class _SparseExamples(NamedTuple):
-    """The labels of a LIBSVM file, and its features in coordinate (COO) format.
-
-    Attributes:
-        labels: The label of each example.
-        rows: The example index of each stored value.
-        columns: The feature index of each stored value, as written in the file.
-        values: The stored values.
-    """
-
-    labels: list[float]
-    rows: list[int]
-    columns: list[int]
-    values: list[float]
-
-
 def _resolve_data_files(path: str | Path, test: str | Path | None) -> list[Path]:
     """Return the file to train on, and the file to test on if one is given."""
     file = require_file(path, "libsvm", _EXPECTED_CONTENT)
@@ -137,111 +133,46 @@ def _resolve_data_files(path: str | Path, test: str | Path | None) -> list[Path]
     return [file]
 
 
-def _parse_file(path: Path, num_features: int | None, is_regression: bool) -> _SparseExamples:
-    """Parse a LIBSVM text file into its labels and sparse feature values.
+def _read_files(files: list[Path], num_features: int | None) -> tuple[np.ndarray, list[np.ndarray]]:
+    """Return the inputs of all files as one float32 matrix, and the labels of each file."""
+    from scipy.sparse import vstack
 
-    Raises:
-        ValueError: A line is malformed, a feature index exceeds `num_features`, a label is not an
-            integer although `is_regression` is False, or the file has no features.
-    """
-    labels: list[float] = []
-    rows: list[int] = []
-    columns: list[int] = []
-    values: list[float] = []
-    for number, line in enumerate(read_text(path).split("\n"), start=1):
-        fields = line.partition("#")[0].split()
-        if not fields:
-            continue
-        try:
-            label, indices, numbers = _parse_line(fields, is_regression)
-            if indices and num_features is not None and indices[-1] > num_features:
-                raise ValueError(f"index {indices[-1]} is above num_features={num_features}")
-        except ValueError as error:
-            raise ValueError(f"{path}, line {number}: {error}") from None
-        rows.extend([len(labels)] * len(indices))
-        labels.append(label)
-        columns.extend(indices)
-        values.extend(numbers)
-    if not columns:
-        raise ValueError(f"{path}: no example with a feature in the file")
-    return _SparseExamples(labels, rows, columns, values)
-
-
-def _build_dense_matrix(
-    files: list[Path], parsed: list[_SparseExamples], num_features: int | None
-) -> np.ndarray:
-    """Stack the parsed examples of all files into one dense float32 matrix, [n, features]."""
-    first_index = min(1, *(min(examples.columns) for examples in parsed))
-    last_index, path = max(
-        (max(examples.columns), file) for examples, file in zip(parsed, files, strict=True)
-    )
-    width = num_features or last_index + 1 - first_index
-    count = sum(len(examples.labels) for examples in parsed)
-    if last_index - first_index >= width:
-        raise ValueError(
-            f"{path}: the indices run from 0 to {last_index}, which requires"
-            f" dataset.num_features={last_index + 1}, got {num_features}"
-        )
-    if num_features is None:
-        advice = f"if the largest index is right, set dataset.num_features={width}"
-        for file, examples in zip(files, parsed, strict=True):
-            check_unpacked_size(
-                file, 4 * len(examples.labels) * width, advice, max_ratio=_MAX_EXPANSION_RATIO
-            )
-    x = _allocate_matrix(path, count, width)
-    start = 0
-    for examples in parsed:
-        x[start:][examples.rows, np.array(examples.columns, dtype=np.int64) - first_index] = (
-            examples.values
-        )
-        start += len(examples.labels)
-    return x
-
-
-def _allocate_matrix(path: Path, num_rows: int, num_columns: int) -> np.ndarray:
-    """Return a float32 zero matrix; raise a ValueError that names `path` if memory is too small."""
+    contents = [read_text(file).encode() for file in files]
     try:
-        return np.zeros((num_rows, num_columns), dtype=np.float32)
-    except (MemoryError, ValueError) as error:
+        parts = _parse_texts(contents, num_features)
+    except (ValueError, OverflowError) as error:
+        place = _locate_bad_line(files, contents, num_features)
         raise ValueError(
-            f"{path}: {num_rows} examples of {num_columns} features do not fit into memory as a"
-            " matrix; is the largest index right?"
-        ) from error
-
-
-def _parse_line(fields: list[str], is_regression: bool) -> tuple[float, list[int], list[float]]:
-    """Return a line's label, feature indices and values; class labels must be integers."""
-    try:
-        label = float(fields[0])
-    except ValueError:
-        raise ValueError(f"label {fields[0][:80]!r} is not a number") from None
-    if is_regression and not isfinite(label):
-        raise ValueError(f"target {fields[0][:80]!r} is not a finite number")
-    if not is_regression and not label.is_integer():
-        raise ValueError(
-            f"label {fields[0][:80]!r} is not an integer, which class labels must be; for"
-            " regression set dataset.task=regression"
-        )
-    try:
-        pairs = [field.split(":") for field in fields[1:]]
-        indices = [int(index) for index, _ in pairs]
-        values = [float(value) for _, value in pairs]
-    except ValueError:
-        raise ValueError(
-            f"expected 'index:value' but found {_find_malformed_field(fields[1:])!r}"
+            f"{place}: {str(error)[:100]}; a line has a label and ascending pairs index:value"
         ) from None
-    ascending = all(a < b for a, b in pairwise(indices))
-    if not ascending or (indices and indices[0] < 0):
-        raise ValueError(f"indices must begin at 0 or 1 and ascend, got {indices[:5]}...")
-    return label, indices, values
+    for file, x in zip(files, parts[::2], strict=True):
+        if not x.nnz:
+            raise ValueError(f"{file}: no example with a feature in the file")
+        if num_features is None:
+            advice = f"if the largest index is right, set dataset.num_features={x.shape[1]}"
+            check_unpacked_size(file, 4 * prod(x.shape), advice, max_ratio=_MAX_EXPANSION_RATIO)
+    return vstack(parts[::2]).toarray(), parts[1::2]
 
 
-def _find_malformed_field(fields: list[str]) -> str:
-    """Return the first token of a LIBSVM line that is not `index:value`, cut to 80 characters."""
-    for field in fields:
+def _parse_texts(contents: list[bytes], num_features: int | None) -> Any:
+    """Return the sparse inputs and the labels of each text, in turn."""
+    from sklearn.datasets import load_svmlight_files
+
+    return load_svmlight_files([*map(BytesIO, contents)], n_features=num_features, dtype=np.float32)
+
+
+def _locate_bad_line(files: list[Path], contents: list[bytes], num_features: int | None) -> str:
+    """Find the first line that scikit-learn refuses, which its error does not name."""
+    lines = [content.splitlines(keepends=True) for content in contents]
+    text = [*chain(*lines)]
+
+    def is_refused(last: int) -> bool:
         try:
-            index, value = field.split(":")
-            _ = int(index), float(value)
-        except ValueError:
-            return field[:80]
-    raise AssertionError("called on fields that all parse")
+            _parse_texts([b"\n".join(text[: last + 1])], num_features)
+        except (ValueError, OverflowError):
+            return True
+        return False
+
+    at = bisect_left(range(len(text)), True, key=is_refused)
+    is_test = at >= len(lines[0])
+    return f"{files[-is_test]}, line {at + 1 - is_test * len(lines[0])}"

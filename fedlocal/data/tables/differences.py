@@ -1,20 +1,17 @@
-"""Detect differences between clients' files, such as different units or spellings.
+"""Detect differences between clients' files, such as different units.
 
 Such differences look like non-IID data, so they are only reported; the data is not changed.
 """
 
-from collections.abc import Collection, Mapping, Sequence
-from difflib import SequenceMatcher
-from itertools import compress, pairwise
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import (
-    Column,
     Frame,
-    column_to_strings,
     filter_column_names_by_dtype,
     format_name_list,
     iterate_numeric_blocks,
@@ -27,13 +24,6 @@ SAMPLE_SIZE = 10_000
 # Maximum numbers of clients (the largest) and of columns (the first) to compare.
 MAX_COMPARED_CLIENTS = 20
 MAX_COMPARED_COLUMNS = 1000
-# Maximum number of distinct values in a categorical column: for text, and for numbers.
-MAX_TEXT_CATEGORIES = 100
-MAX_NUMERIC_CATEGORIES = 5
-# Probability below which a client's lack of a category is not attributed to chance.
-SIGNIFICANCE_LEVEL = 1e-3
-# A category is rare below this share of its clients' rows, in a column with more than `FEW`.
-_RARE_SHARE = 0.05
 # With this many values, the median's position in the typical range has a noise of about 0.02.
 _MIN_SKEWNESS_SAMPLES = 1000
 # Distributions have different shapes if these positions differ by more than this.
@@ -84,7 +74,7 @@ def describe_range_gap(ranges: Mapping[str, ValueRange | None]) -> str:
 def list_client_column_warnings(
     frame: Frame, columns: Sequence[str], client_ids: IntArray, client_names: Sequence[str]
 ) -> list[str]:
-    """Return warnings about columns whose ranges or categories differ between clients.
+    """Return warnings about columns whose ranges differ between clients.
 
     Args:
         frame: The rows of all clients.
@@ -99,23 +89,17 @@ def list_client_column_warnings(
         client_names[k]: sample_evenly(np.flatnonzero(client_ids == k)) for k in sorted(largest)
     }
     ranges = dict[str, str]()
-    unshared = dict[str, list[str]]()
     numeric_columns = filter_column_names_by_dtype(frame, columns[:MAX_COMPARED_COLUMNS], "if")
-    continuous = set[str]()
     for block_names, block in iterate_numeric_blocks(frame, numeric_columns):
         for name, values in zip(block_names, block, strict=True):
             ranges[name] = describe_range_gap(
                 {client: estimate_p10_p90(values[indices]) for client, indices in rows.items()}
             )
-            if ranges[name] or len(np.unique(sample_evenly(values))) > MAX_NUMERIC_CATEGORIES:
-                continuous.add(name)
             if ranges[name] and _differ_in_sign_and_skewness(
                 [values[indices] for indices in rows.values()]
             ):
                 ranges[name] = ""
-    for name in [name for name in columns[:MAX_COMPARED_COLUMNS] if name not in continuous]:
-        unshared |= _find_client_specific_values(frame[name], client_ids, client_names)
-    return format_column_mismatch_warnings(ranges, unshared)
+    return format_range_warnings(ranges)
 
 
 def _differ_in_sign_and_skewness(client_values: Sequence[FloatArray]) -> bool:
@@ -136,91 +120,8 @@ def _differ_in_sign_and_skewness(client_values: Sequence[FloatArray]) -> bool:
     return bool(np.ptp((median - low) / (high - low)) > _SKEWNESS_TOLERANCE)
 
 
-def format_column_mismatch_warnings(
-    range_gap_by_column: Mapping[str, str], clients_by_category: Mapping[str, Collection[str]]
-) -> list[str]:
-    """Format warnings about table columns whose units or spellings may differ between clients.
-
-    Args:
-        range_gap_by_column: For each column, a text on the clients' value ranges that do not
-            overlap, or "".
-        clients_by_category: Maps each category that some clients lack, as "COLUMN = VALUE", to the
-            names of the clients that have it.
-    """
-    cases_by_heading = {
-        "ranges that do not overlap; are the units the same?": [
-            f"{name} ({spans})" for name, spans in range_gap_by_column.items() if spans
-        ],
-        "values that only some clients have; are they spelled the same way?": [
-            f"{value} ({format_name_list(holders)})"
-            for value, holders in clients_by_category.items()
-        ],
-    }
-    return [
-        f"{heading} {format_name_list(cases)}"
-        for heading, cases in cases_by_heading.items()
-        if cases
-    ]
-
-
-def _find_client_specific_values(
-    column: Column, client_ids: IntArray, client_names: Sequence[str]
-) -> dict[str, list[str]]:
-    """Find the values of a categorical column that clients may be spelling differently.
-
-    A value is suspicious if only one client has it, or if its absence from a client is unlikely to
-    be chance. `client_ids` gives each row's index into `client_names`.
-
-    Returns:
-        A dict from "COLUMN = VALUE" to the names of the clients that have the value.
-    """
-    import pandas as pd
-
-    codes, values = pd.factorize(column, sort=True)
-    if not 1 < len(values) <= MAX_TEXT_CATEGORIES:
-        return {}
-    cells = (client_ids * len(values) + codes)[codes >= 0]
-    counts = np.bincount(cells, minlength=len(client_names) * len(values)).reshape(
-        len(client_names), -1
-    )
-    sizes = counts.sum(axis=1, keepdims=True)
-    is_present = counts > 0
-    share = counts.sum(axis=0) / (sizes * is_present).sum(axis=0)
-    rare = (share < _RARE_SHARE) & (len(values) > FEW)
-    # Among many rare categories, some are absent from some client by chance.
-    chance = np.where(rare, SIGNIFICANCE_LEVEL / counts.size, SIGNIFICANCE_LEVEL)
-    unlikely = ((1 - share) ** (sizes * ~is_present) < chance).any(axis=0) & (
-        len(client_names) <= MAX_COMPARED_CLIENTS
-    )
-    # A rare number is not a spelling variant.
-    is_exclusive = (
-        (is_present.sum(axis=0) == 1) & ((sizes > 0).sum() > 1) & (column.dtype.kind not in "bif")
-    )
-    texts = column_to_strings(pd.Series(values))
-    for k in np.flatnonzero(is_exclusive & rare):
-        is_exclusive[k] = any(
-            are_similar_spellings(texts[k], other) for other in texts if other != texts[k]
-        )
-    return {
-        f"{column.name} = {texts[k]}": [*compress(client_names, is_present[:, k])]
-        for k in np.flatnonzero(unlikely | is_exclusive)
-    }
-
-
-def are_similar_spellings(first: str, second: str) -> bool:
-    """Return whether two texts differ only in case, punctuation or one mistyped letter.
-
-    >>> are_similar_spellings("Mexcio", "mexico")
-    True
-    >>> are_similar_spellings("Iran", "Ireland")
-    False
-    >>> are_similar_spellings("11th", "12th")
-    False
-    """
-    first = "".join(filter(str.isalnum, first.casefold()))
-    second = "".join(filter(str.isalnum, second.casefold()))
-    length = max(len(first), len(second))
-    if length < FEW or not (first + second).isalpha():
-        return first == second
-    matches = SequenceMatcher(None, first, second).get_matching_blocks()
-    return sum(match.size for match in matches) >= length - 1
+def format_range_warnings(range_gap_by_column: Mapping[str, str]) -> list[str]:
+    """Return a warning about the columns with a text from `describe_range_gap`, if any."""
+    cases = [f"{name} ({spans})" for name, spans in range_gap_by_column.items() if spans]
+    heading = "ranges that do not overlap; are the units the same?"
+    return [f"{heading} {format_name_list(cases)}"] if cases else []

@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal.data.loaders.names import describe_similar_names
 from fedlocal.data.tables.columns import (
     BOOLEAN_VALUES,
     Column,
@@ -18,7 +19,6 @@ from fedlocal.data.tables.columns import (
 from fedlocal.data.tables.differences import get_p10_p90_of_sorted, sample_evenly
 from fedlocal.data.tables.identifiers import MIN_IDENTIFIER_ROWS
 from fedlocal.data.tables.inputs import Category, Number
-from fedlocal.data.tables.target import check_spelling_variants
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.run_warnings import get_logger
 
@@ -147,7 +147,7 @@ def _fit_numeric_columns(
     # Allow 1%, since even random float64 values collide occasionally in float32.
     merged = _count_distinct(rounded) < 0.99 * num_distinct
     statistics = np.column_stack(
-        [_compute_medians(values, sample), mean, scale, get_p10_p90_of_sorted(sample)]
+        [np.median(values, axis=1), mean, scale, get_p10_p90_of_sorted(sample)]
     ).tolist()
     for k, (name, (fill, center, spread, *typical_range)) in enumerate(
         zip(names, statistics, strict=True)
@@ -168,33 +168,6 @@ def _fit_numeric_columns(
 def _count_distinct(sorted_values: NDArray[np.floating]) -> FloatArray:
     """Count the distinct values along the last axis, which must be sorted."""
     return 1 + (sorted_values[..., 1:] != sorted_values[..., :-1]).sum(axis=-1)
-
-
-def _compute_medians(values: FloatArray, sorted_sample: FloatArray) -> FloatArray:
-    """Return the exact median of each row of `values`, [k, n].
-
-    `sorted_sample`, [k, m], holds a sorted subsample of each row. It speeds up the search by
-    bracketing the median.
-
-    >>> _compute_medians(np.array([[9.0, 1, 3, 2]]), np.array([[1.0, 3]]))
-    array([2.5])
-    """
-    count = values.shape[1]
-    size = sorted_sample.shape[1]
-    middle = np.array([(count - 1) // 2, count // 2])
-    if size == count:
-        return sorted_sample[:, middle].mean(axis=1)
-    medians = []
-    brackets = sorted_sample[:, [size * 48 // 100, size * 52 // 100]]
-    for row, (low, high) in zip(values, brackets, strict=True):
-        below = row < low
-        near = row.compress(below != (row <= high))
-        ranks = middle - np.count_nonzero(below)
-        if ranks[0] < 0 or ranks[1] >= len(near):
-            near = row
-            ranks = middle
-        medians.append(np.partition(near, ranks)[ranks].mean())
-    return np.array(medians)
 
 
 def _fit_text_or_bool_encoding(column: Column, always_keep: bool) -> RuleOrReason:
@@ -227,8 +200,6 @@ def _fit_text_or_bool_encoding(column: Column, always_keep: bool) -> RuleOrReaso
         and not always_keep
     ):
         return f"{len(values)} different texts"
-    try:
-        check_spelling_variants(name, values)
-    except ValueError as error:
-        log.warning("%s", error)
+    if problem := describe_similar_names(values):
+        log.warning("the column %s: %s", name, problem)
     return Category(name, (*values, *([None] if missing else [])))

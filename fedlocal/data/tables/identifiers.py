@@ -1,7 +1,7 @@
 """Detect identifier columns, such as patient numbers, which a model would memorize."""
 
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -14,11 +14,17 @@ from fedlocal.data.tables.columns import (
     uppercase_text_column,
 )
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.systems import quote_argument
 
-# Column names of identifiers if no value repeats: id, PassengerId, customerID, Patient No.
-UNIQUE_ID_NAME = re.compile(
-    r"(.*[\W_])?(?i:id|uuid|guid|index|nr\.?|no\.?|number)|.*[a-z](Id|ID)|(?i:unnamed: ?\d+)"
+# Column names of identifiers if no value repeats: id, PassengerId, customerID, No.
+_EXPLICIT_ID_NAME = re.compile(
+    r"(.*[\W_])?(?i:id|idx|uuid|guid)|.*[a-z](Id|ID)"
+    r"|(?i:index|nr\.?|no\.?|number|row|obs|#|unnamed: ?\d+|__index_level_\d+__)"
 )
+# Names that identifiers share with measurements: Order No, platelet_number, body_mass_index.
+_NUMBER_NAME = re.compile(r".*[\W_](?i:index|nr\.?|no\.?|number)")
+# Names of measurements whose values may be consecutive.
+_TIME_NAME = re.compile(r"(?i)(.*[\W_])?(year|yr|quarter|month|week|day|hour|time|t|period|age)s?")
 # Column names of identifiers if there are many values, which may repeat; few values mean sites.
 RECORD_ID_NAME = re.compile(r"(.*[\W_])?(?i:id|uuid|guid)|.*[a-z](Id|ID)|(?i:.*nummer|name)")
 _PERSON_WORDS = r"pat|patient(en)?|subj(ect)?|participant|proband(en)?|person"
@@ -36,7 +42,8 @@ _PERSON_ROLE_ID = re.compile(
     rf"(?i)(.*[\W_])?({_PERSON_WORDS}|customer|user|student|employee|member|speaker|respondent"
     r"|individual|donor|child)[\W_]?(id|uuid|guid)"
 )
-UNNAMED_COLUMN_REASON = "has no name, like an index that pandas wrote"
+_UNNAMED_REASON = "has no name, like an index that pandas wrote"
+_DOUBT = "has another whole number in each row, and may be an identifier"
 # Minimum number of rows for which consecutive integers in any order are a row counter.
 MIN_IDENTIFIER_ROWS = 10
 # Maximum number of distinct values in a column of sites.
@@ -51,7 +58,8 @@ def find_identifier_columns(frames: Sequence[Frame], columns: Sequence[str]) -> 
         columns: Candidate input columns.
 
     Returns:
-        A dict from column name to the reason why the column counts as an identifier.
+        The reason by column name. Pass it to `refuse_doubtful_identifiers`, since it also has the
+        columns that may be measurements.
     """
     reasons = _find_unnamed_columns([*frames[0].columns])
     reasons = {name: reasons[name] for name in columns if name in reasons}
@@ -59,19 +67,43 @@ def find_identifier_columns(frames: Sequence[Frame], columns: Sequence[str]) -> 
     counters = columns if max(map(len, frames), default=0) > 2 else []
     for frame in frames:
         counters = _find_row_number_columns(frame, counters)
+    has_many_rows = sum(map(len, frames)) >= MIN_IDENTIFIER_ROWS
     for name in [name for name in columns if name not in reasons]:
-        parts = (frame[name] for frame in frames)
-        if name in counters:
+        is_named = may_name_rows(name)
+        parts = [frame[name] for frame in frames] if is_named or _is_identifier_name(name) else []
+        is_unique = is_named and all(map(_is_unique_non_float, parts))
+        # The first column of a file without a header is as unnamed as pandas' index.
+        if name in counters and (parts or name == "column 1"):
             reasons[name] = "is a row counter"
-        elif UNIQUE_ID_NAME.fullmatch(name) and all(
-            _is_unique_non_float(frame[name]) for frame in frames
-        ):
+        elif is_unique and (is_explicit_id_name(name) or parts[0].dtype.kind != "i"):
             reasons[name] = "has a different value in each row"
         elif _is_identifier_name(name) and (
             count := max(map(_count_distinct_if_id_like, parts), default=0)
         ):
             reasons[name] = f"names {count} records"
+        elif has_many_rows and (is_unique or name in counters) and not _TIME_NAME.fullmatch(name):
+            reasons[name] = _DOUBT
     return reasons
+
+
+def refuse_doubtful_identifiers(source: object, reasons: Mapping[str, str]) -> None:
+    """Raise ValueError if `find_identifier_columns` cannot tell a column from a measurement."""
+    for name in (name for name, reason in reasons.items() if reason == _DOUBT):
+        keep, drop = (quote_argument(f"dataset.{key}=[{name}]") for key in ("keep", "drop"))
+        raise ValueError(
+            f"{source}: the column {name} {_DOUBT}; {keep} makes it an input, and {drop} leaves it"
+            " out"
+        )
+
+
+def may_name_rows(name: str) -> bool:
+    """Return whether a column's name is that of an identifier, if its values do not repeat."""
+    return is_explicit_id_name(name) or _NUMBER_NAME.fullmatch(name) is not None
+
+
+def is_explicit_id_name(name: str) -> bool:
+    """Return whether a column's name says that it identifies rows, as `PassengerId` does."""
+    return _EXPLICIT_ID_NAME.fullmatch(name) is not None
 
 
 class Grouping(NamedTuple):
@@ -171,7 +203,7 @@ def _find_unnamed_columns(names: Sequence[str]) -> dict[str, str]:
         if name == f"column {place}" or re.fullmatch(r"(?i)unnamed: ?\d+", name)
     ]
     # If no column has a name, the file simply has no header.
-    return {} if len(unnamed) == len(names) else dict.fromkeys(unnamed, UNNAMED_COLUMN_REASON)
+    return {} if len(unnamed) == len(names) else dict.fromkeys(unnamed, _UNNAMED_REASON)
 
 
 def _find_row_number_columns(frame: Frame, columns: Collection[str]) -> list[str]:

@@ -129,15 +129,19 @@ class Category:
 
     def find_unknown_values(self, column: Column) -> list[str]:
         """Return the non-missing cells of unknown categories, as sorted text."""
-        present = column.dropna()
+        present = column[~self._find_missing(column)]
         return sorted(column_to_strings(present[encode_categories(present, self.named_values) < 0]))
 
     def encode(self, column: Column) -> NDArray[np.bool_]:
         """Return the one-hot encoding of a column, [n, values]."""
         codes = encode_categories(column, self.named_values)
         if None in self.values:
-            codes[column.isna().to_numpy()] = len(self.values) - 1
+            codes[self._find_missing(column)] = len(self.values) - 1
         return codes[:, None] == np.arange(len(self.values))
+
+    def _find_missing(self, column: Column) -> NDArray[np.bool_]:
+        """Return a mask of the empty cells, and of `None` unless that word is a category."""
+        return (column.isna() | ((column == "None") & ("None" not in self.values))).to_numpy()
 
 
 # A preprocessing rule, which converts one column to input features.

@@ -41,13 +41,10 @@ _UNSIGNED_CODES = (
 COMMON_CODES = np.array(
     [-1, -7, -8, *_UNSIGNED_CODES, *(-code for code in _UNSIGNED_CODES)], dtype=np.float64
 )
-# Minimum number of distinct values for detecting outliers by a column's spread.
-MIN_DISTINCT_VALUES = 8
-# Share of zeros from which a column is a sparse amount, such as a capital loss.
-_SPARSE_ZERO_SHARE = 0.8
-# A zero is suspect if its distance from the other values exceeds their range divided by this, and
-# any other number that is no usual code if the distance exceeds their range times this.
-_GAP_FACTOR = 10
+
+
+# A column with at most this many values loses nothing if they are read as categories.
+_FEW_VALUES = 10
 
 
 def parse_missing_codes(codes: Any) -> tuple[str, ...]:
@@ -121,6 +118,19 @@ def _find_missing_code_mask(column: Column, missing_codes: Collection[Any]) -> C
     )
 
 
+def refuse_words_among_numbers(sheet: Sheet, frame: Frame, columns: Collection[str]) -> None:
+    """Raise ValueError if words keep one of these columns of a file from being read as numbers.
+
+    `frame` has the rows of all files. A column with a few repeated values there is categorical.
+    """
+    for name, cells in sheet.non_numeric.items():
+        if name in columns and frame[name].nunique() > min(_FEW_VALUES, len(frame) // 2):
+            raise ValueError(
+                f"{sheet.path}: the column {name} has numbers, and {cells}. A column of categories"
+                " belongs in dataset.keep, and an unused one in dataset.drop"
+            )
+
+
 def describe_possible_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
     """Return a warning about outliers that may be missing-value codes, if there are any."""
     suspects = []
@@ -130,7 +140,7 @@ def describe_possible_missing_codes(frame: Frame, columns: Collection[str]) -> l
         else ()
     ):
         extremes = np.column_stack([np.fmin.reduce(block, axis=1), np.fmax.reduce(block, axis=1)])
-        for place in np.flatnonzero(_screen_columns_for_missing_codes(block, extremes)).tolist():
+        for place in np.flatnonzero(np.isin(extremes, COMMON_CODES).any(axis=1)).tolist():
             suspects += [
                 (names[place], *each)
                 for each in _find_suspected_missing_codes(block[place], extremes[place])
@@ -148,30 +158,6 @@ def describe_possible_missing_codes(frame: Frame, columns: Collection[str]) -> l
     ]
 
 
-def _screen_columns_for_missing_codes(
-    column_values: FloatArray, extremes: FloatArray
-) -> FloatArray:
-    """Return a mask of the columns that may contain a missing-value code such as -999.
-
-    This is a cheap filter before a closer test. It selects a column whose minimum or maximum is a
-    commonly used code, or whose extremes repeat and lie far from the other values.
-
-    Args:
-        column_values: Values of numeric columns, [columns, n].
-        extremes: Minimum and maximum of each column, [columns, 2].
-    """
-    sample = sample_evenly(column_values)
-    low, high = extremes.T[:, :, None]
-    inner = np.where((sample > low) & (sample < high), sample, np.nan)
-    inner_min = np.fmin.reduce(inner, axis=1)
-    inner_max = np.fmax.reduce(inner, axis=1)
-    gaps = np.maximum(inner_min - extremes[:, 0], extremes[:, 1] - inner_max)
-    repeated = ((sample == low).sum(axis=1) > 1) | ((sample == high).sum(axis=1) > 1)
-    return np.isin(extremes, COMMON_CODES).any(axis=1) | (
-        repeated & (gaps > (inner_max - inner_min) / 20)
-    )
-
-
 def _find_suspected_missing_codes(
     values: FloatArray, extremes: FloatArray
 ) -> Iterator[tuple[float, int]]:
@@ -181,37 +167,15 @@ def _find_suspected_missing_codes(
         values: The column's values, with NaN for empty cells, [n].
         extremes: The column's minimum and maximum, [2].
     """
-    suspects = np.union1d(
-        extremes, COMMON_CODES[(extremes[0] <= COMMON_CODES) & (extremes[1] >= COMMON_CODES)]
-    )
     sample = sample_evenly(values)
-    is_rate = extremes[0] >= 0 and extremes[1] <= 1
-    for extreme in extremes:
-        is_common_code = extreme in COMMON_CODES
-        # Codes come in families: -9, -8, -7.
-        family = (
-            suspects[np.isin(suspects, COMMON_CODES) & (abs(suspects) > 8.5)]
-            if is_common_code
-            else []
-        )
-        rest = np.sort(sample[~np.isin(sample, [extreme, *family]) & ~np.isnan(sample)])
-        num_distinct = len(np.unique(rest))
-        if num_distinct < 2:
+    # Codes come in families: -9, -8, -7.
+    family = COMMON_CODES[abs(COMMON_CODES) > 8.5]
+    for extreme in extremes[np.isin(extremes, COMMON_CODES)]:
+        rest = np.unique(sample[~np.isin(sample, [extreme, *family]) & ~np.isnan(sample)])
+        if len(rest) < 2:
             continue
-        gap = max(rest[0] - extreme, extreme - rest[-1])
-        width = rest[-1] - rest[0]
-        iqr = rest[-1 - len(rest) // 4] - rest[len(rest) // 4]
+        is_far = max(rest[0] - extreme, extreme - rest[-1]) > rest[-1] - rest[0]
+        is_only_negative = extreme < 0 <= rest[0] and rest[-1] > 1
         count = int(np.count_nonzero(values == extreme))
-        if is_common_code:
-            negative = extreme < 0 <= rest[0] and rest[-1] > 1
-            is_outlier = (gap > width or negative) and (count > 1 or abs(extreme) > 100)
-        elif count < 2 or num_distinct < MIN_DISTINCT_VALUES or is_rate:
-            is_outlier = False
-        elif extreme == 0:
-            # Zero is no measurement where all others lie together far from it.
-            is_sparse = count >= _SPARSE_ZERO_SHARE * np.count_nonzero(~np.isnan(values))
-            is_outlier = not is_sparse and gap > max(iqr or width, width / _GAP_FACTOR)
-        else:
-            is_outlier = gap > _GAP_FACTOR * width
-        if is_outlier:
+        if (is_far or is_only_negative) and (count > 1 or abs(extreme) > 100):
             yield float(extreme), count

@@ -1,7 +1,6 @@
 """Assign each column of a table its role: target, client, group, date, input or unused."""
 
 import re
-from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -10,7 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.split_names import SPLIT_BY_NAME, TRAIN_NAMES
+from fedlocal.data.loaders.names import check_distinct_names
+from fedlocal.data.split_names import SPLIT_BY_NAME, SPLIT_NAMES
 from fedlocal.data.tables.columns import (
     Frame,
     column_to_strings,
@@ -20,9 +20,14 @@ from fedlocal.data.tables.columns import (
     resolve_column_selectors,
 )
 from fedlocal.data.tables.differences import list_client_column_warnings
-from fedlocal.data.tables.files.frames import Sheet, warn_of_almost_numeric_columns
-from fedlocal.data.tables.identifiers import Grouping, find_grouping, find_identifier_columns
-from fedlocal.data.tables.missing import describe_possible_missing_codes
+from fedlocal.data.tables.files.frames import Sheet
+from fedlocal.data.tables.identifiers import (
+    Grouping,
+    find_grouping,
+    find_identifier_columns,
+    refuse_doubtful_identifiers,
+)
+from fedlocal.data.tables.missing import describe_possible_missing_codes, refuse_words_among_numbers
 from fedlocal.data.tables.notation import Notation, match_column_case
 from fedlocal.data.tables.sheets import (
     check_required_columns,
@@ -31,7 +36,7 @@ from fedlocal.data.tables.sheets import (
     map_files_to_clients,
     resolve_column_units,
 )
-from fedlocal.data.tables.target import guess_target_column
+from fedlocal.data.tables.target import find_target_name
 from fedlocal.data.tables.units import describe_mixed_units
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
@@ -157,7 +162,8 @@ def read_rows(
     resolved = _resolve_column_roles(path, sheets, [*present], roles)
     target_columns = [sheet.frame[resolved.target] for sheet in sheets]
     if roles.target is None and any(
-        column.dtype.kind == "O" and column.hasnans for column in target_columns
+        column.dtype.kind == "O" and (column.hasnans or (column == "None").any())
+        for column in target_columns
     ):
         # The words for missing values may be classes.
         return read_rows(path, replace(roles, target=resolved.target), parse_files)
@@ -189,9 +195,11 @@ def read_rows(
     if roles.inputs is None:
         candidates = [name for name in inputs if name not in kept]
         left_out |= find_identifier_columns([sheet.frame for sheet in sheets], candidates)
+        refuse_doubtful_identifiers(path, left_out)
         inputs = [name for name in inputs if name not in left_out]
     frame = concatenate_sheets(sheets)
     client_ids, client_names = _assign_clients(path, sheets, frame, resolved.client)
+    check_distinct_names(client_names, f"{path}: the clients")
     rows = TableRows(
         sheets, frame, replace(resolved, keep=[*kept]), inputs, left_out, client_ids, client_names
     )
@@ -256,10 +264,8 @@ def _resolve_column_roles(
             f" {format_name_list(available)}"
         )
     if roles.target is None:
-        targets = {
-            guess_target_column([name for name in each.frame if name in available])
-            for each in sheets
-        }
+        usable = ([name for name in each.frame if name in available] for each in sheets)
+        targets = {find_target_name(names) or names[-1] for names in usable}
         if len(targets) > 1:
             raise ValueError(
                 f"{path}: the files end in different columns,"
@@ -312,7 +318,7 @@ def _list_client_split_column_warnings(rows: TableRows, input_columns: Sequence[
         cells = rows.frame[name]
         if cells.iloc[:1].isna().all() or str(cells.iloc[0]).lower() in SPLIT_BY_NAME:
             values = {str(value).lower() for value in cells.dropna().unique()}
-            if values & {*TRAIN_NAMES} and len(values) > 1 and values <= {*SPLIT_BY_NAME}:
+            if values & {*SPLIT_NAMES["train"]} and len(values) > 1 and values <= {*SPLIT_BY_NAME}:
                 lines.append(
                     f"the column {name} seems to name the splits, but it is an input, and its test"
                     " rows are trained on; drop it, and give these rows as dataset.test"
@@ -327,15 +333,13 @@ def check_units_and_values(path: Path, rows: TableRows, input_columns: Sequence[
         The user's missing-value codes and conversions, with the units found in the table.
 
     Raises:
-        ValueError: Files have different units.
+        ValueError: Files have different units, or a column has words among its numbers.
     """
     used = dict.fromkeys([*input_columns, rows.target])
     roles = rows.roles
     units = resolve_column_units(rows.sheets, used)
     for sheet in rows.sheets:
-        warn_of_almost_numeric_columns(
-            sheet.path, {name: cells for name, cells in sheet.non_numeric.items() if name in used}
-        )
+        refuse_words_among_numbers(sheet, rows.frame, used.keys() - {*roles.keep})
         texts = [
             name
             for name in filter_column_names_by_dtype(sheet.frame, used, "O")
@@ -345,14 +349,6 @@ def check_units_and_values(path: Path, rows: TableRows, input_columns: Sequence[
             log.warning("%s: %s", sheet.path, line)
     lines = describe_possible_missing_codes(rows.frame, used)
     if rows.client_ids is not None:
-        name_counts = Counter(name.casefold() for name in rows.client_names)
-        if similar_names := [
-            name for name in rows.client_names if name_counts[name.casefold()] > 1
-        ]:
-            lines.append(
-                "different clients, whose names seem to be the same:"
-                f" {format_name_list(similar_names)}"
-            )
         lines += list_client_column_warnings(
             rows.frame, [rows.target, *input_columns], rows.client_ids, rows.client_names
         )

@@ -7,7 +7,7 @@ from fedlocal.data.tables.differences import (
     MAX_COMPARED_COLUMNS,
     describe_range_gap,
     estimate_p10_p90,
-    format_column_mismatch_warnings,
+    format_range_warnings,
 )
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.inputs import Category, Number, Range
@@ -53,7 +53,7 @@ def find_schema_warnings(sheet: Sheet, preprocessing: Preparation) -> list[str]:
                 )
             train_unit = preprocessing.notation.units.get(name, "")
             ranges[name] = _describe_disjoint_ranges(sheet, column, train_unit)
-    return [*lines, *format_column_mismatch_warnings(ranges, {})]
+    return [*lines, *format_range_warnings(ranges)]
 
 
 def _describe_disjoint_ranges(sheet: Sheet, column: Number, train_unit: str) -> str:

@@ -6,7 +6,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from fedlocal.data.split_names import TEST_NAMES, TRAIN_NAMES, VALIDATION_NAMES
 from fedlocal.data.tables.columns import (
     BadCell,
     Frame,
@@ -30,8 +29,6 @@ from fedlocal.utils.systems import quote_argument, sort_paths
 log = get_logger(__name__)
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".data", ".arff", ".gz", ".xlsx", ".parquet")
-# File names that denote splits of one table rather than clients; "val" may name a client.
-SPLIT_NAMES = {*TRAIN_NAMES, *TEST_NAMES, *VALIDATION_NAMES} - {"val"}
 LAYOUTS = (
     "a folder has SITE.csv for each client, or SITE_train.csv and SITE_test.csv, or SITE/train.csv"
     " and SITE/test.csv, each with an optional table named val"
@@ -53,12 +50,6 @@ def list_table_files(path: Path) -> list[Path]:
         raise ValueError(
             f"{path}: no tables in the folder; their names end in {format_name_list(SUFFIXES)};"
             f" {LAYOUTS}"
-        )
-    split_files = [each for each in files if strip_table_suffixes(each).lower() in SPLIT_NAMES]
-    if split_files:
-        raise ValueError(
-            f"{path}: each file of a folder is a client, and {split_files[0].name} is not a"
-            f" client's name; give the files as path=FILE and test=FILE. Otherwise {LAYOUTS}"
         )
     if ignored := [each.name for each in visible if each not in files]:
         log.warning("%s: not read: %s", path, format_name_list(ignored))

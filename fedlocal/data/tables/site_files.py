@@ -1,21 +1,16 @@
 """Find the training, test and validation table of each site in one folder."""
 
-import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from fedlocal.data.split_names import EVAL_NAME, SPLIT_BY_NAME
+from fedlocal.data.split_names import SPLIT_BY_NAME, parse_split_name
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.sheets import LAYOUTS, SUFFIXES, list_visible_paths, strip_table_suffixes
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
-
-# Between two words, as in north_test and northTest.
-_SEPARATOR = r"(?:[-_. ]+|(?<=[a-z])(?=[A-Z]))"
-_LAST_WORD = re.compile(rf"(?:(.+?){_SEPARATOR})?([A-Z]?[a-z]+|[A-Z]+)")
-_FIRST_WORD = re.compile(rf"([A-Za-z]+?){_SEPARATOR}(.+)")
 
 
 class SiteFiles(NamedTuple):
@@ -62,15 +57,15 @@ def find_site_files(folder: Path) -> SiteFiles | None:
     return SiteFiles(*by_split)
 
 
-def warn_of_split_names(folder: Path, files: Sequence[Path]) -> None:
-    """Warn if a folder's files are trained on, although they end in the name of a split."""
-    words = {file.name: _split_last_word(file)[1].lower() for file in files if file != folder}
-    if names := [name for name, word in words.items() if word in (*SPLIT_BY_NAME, EVAL_NAME)]:
-        log.warning(
-            "%s: these files end in the name of a split, but are trained on as clients: %s; %s",
-            folder,
-            format_name_list(names),
-            LAYOUTS,
+def refuse_held_out_clients(folder: Path, files: Sequence[Path]) -> None:
+    """Refuse to train on a folder's files as clients if their names may mark held-out sets."""
+    names = {file.name: parse_split_name(strip_table_suffixes(file)) for file in files}
+    held_out = [file for file, name in names.items() if name.split not in ("", "train")]
+    if held_out and folder.is_dir():
+        refuse_deviation(
+            "split_names",
+            f"{folder}: each file is a client, so {format_name_list(held_out)} would be trained on;"
+            f" give single files as path=FILE and test=FILE. Otherwise {LAYOUTS}",
         )
 
 
@@ -82,21 +77,12 @@ def _parse_site_and_split(file: Path, folder: Path) -> tuple[str, str] | None:
     [('st_anna', 'validation'), ('North', 'test'), ('north', 'train'), ('north', 'test'), None]
     """
     stem = strip_table_suffixes(file)
-    start, last_word = _split_last_word(file)
-    if file.parent != folder:
-        readings = [(stem, file.parent.name), (file.parent.name, last_word)]
-    elif first := _FIRST_WORD.fullmatch(stem):
-        readings = [(start, last_word), (first[2], first[1])]
-    else:
-        readings = [(start, last_word)]
-    places = ((site, SPLIT_BY_NAME.get(word.lower())) for site, word in readings)
-    return next(((site, split) for site, split in places if site and split), None)
-
-
-def _split_last_word(file: Path) -> tuple[str, str]:
-    """Return a table's name before its last word, and that word; "" for what it lacks."""
-    found = _LAST_WORD.fullmatch(strip_table_suffixes(file))
-    return (found[1] or "", found[2]) if found else ("", "")
+    name = parse_split_name(stem)
+    if file.parent == folder:
+        return (name.owner, name.split) if name.owner and name.split else None
+    if split := SPLIT_BY_NAME.get(file.parent.name.lower()):
+        return stem, split
+    return (file.parent.name, name.split) if name.split else None
 
 
 def _list_entries(path: Path) -> list[Path]:

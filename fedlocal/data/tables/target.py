@@ -1,11 +1,13 @@
 """Find a table's target column, and decide between classification and regression."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Any
 
+import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal.data.loaders.names import check_distinct_names, describe_words_among_numbers
 from fedlocal.data.tables.columns import (
     BadCell,
     Column,
@@ -15,8 +17,7 @@ from fedlocal.data.tables.columns import (
     format_name_list,
 )
 
-# Names of a target column, in order of preference.
-TARGET_NAMES = ("target", "label", "class", "y")
+TARGET_NAMES = ("target", "label", "labels", "class", "y")
 TASKS = ("auto", "classes", "numbers")
 # An integer target with more distinct values is treated as regression.
 MAX_INFERRED_CLASSES = 20
@@ -88,19 +89,25 @@ class Target:
         return replace(self, classes=(classes[1 - index], classes[index]))
 
 
-def guess_target_column(columns: Sequence[str]) -> str:
-    """Guess the target column: one named target, label, class or y, or else the last column.
+def list_target_names(columns: Collection[str], names: Collection[str] = TARGET_NAMES) -> list[str]:
+    """Return the columns that are named as a target. Beside `x`, `y` may be a coordinate.
 
-    If there is a column `x`, then `y` is a coordinate and not the target.
-
-    >>> guess_target_column(["label", "a", "b"]), guess_target_column(["X", "Y", "area"])
-    ('label', 'area')
+    >>> list_target_names(["Label", "a", "y"]), list_target_names(["X", "Y", "area"])
+    (['Label', 'y'], [])
     """
+    found = [name for name in columns if name.lower() in names]
     lower = [name.lower() for name in columns]
-    for name in TARGET_NAMES:
-        if lower.count(name) == 1 and not (name == "y" and "x" in lower):
-            return columns[lower.index(name)]
-    return columns[-1]
+    if "x" in lower and (len(found) > 1 or lower[-1] != "y"):
+        return [name for name in found if name.lower() != "y"]
+    return found
+
+
+def find_target_name(columns: Collection[str], names: Collection[str] = TARGET_NAMES) -> str | None:
+    """Return the column that is named as the target, if any; raise ValueError for several."""
+    found = list_target_names(columns, names)
+    if len(found) > 1:
+        raise ValueError(f"the target may be {' or '.join(found)}; set dataset.target={found[0]}")
+    return found[0] if found else None
 
 
 def infer_target_encoding(column: Column, task: str) -> Target:
@@ -131,7 +138,17 @@ def infer_target_encoding(column: Column, task: str) -> Target:
             " target=COLUMN selects another column, and task=classes treats the values as classes"
         )
     classes = tuple(column_to_strings(distinct.sort_values()))
-    check_spelling_variants(name, classes)
+    check_distinct_names(classes, f"the column {name}")
+    if task == "auto" and (problem := describe_words_among_numbers(classes)):
+        raise ValueError(
+            f"in the column {name}, {problem}; list the marks of a missing value in"
+            " dataset.missing, or set dataset.task=classes"
+        )
+    if numeric and len(classes) > 2 and np.ptp(column_to_floats(distinct)) > 2 * len(classes):
+        raise ValueError(
+            f"the target {name} has whole numbers with gaps, {format_name_list(classes)}; set"
+            " dataset.task=classes or dataset.task=numbers"
+        )
     return Target(name, classes)
 
 
@@ -140,15 +157,3 @@ def _looks_like_class_labels(distinct_values: Column, num_rows: int) -> bool:
     values = column_to_floats(distinct_values)
     few = len(values) <= max(2, min(MAX_INFERRED_CLASSES, num_rows // 2))
     return few and bool((values == values.round()).all())
-
-
-def check_spelling_variants(column: str, categories: Collection[str]) -> None:
-    """Raise ValueError if two categories of a column differ only in case or trailing periods."""
-    spellings: dict[str, str] = {}
-    for text in categories:
-        first_spelling = spellings.setdefault(text.lower().rstrip("."), text)
-        if first_spelling != text:
-            raise ValueError(
-                f"the column {column} has {first_spelling} and {text}, which seem to be the same"
-                " value; use one spelling"
-            )

@@ -73,6 +73,7 @@ from fedlocal.migrations.deployment import read_earlier_node_states
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.simulation import Simulation, find_lr_schedule_round
 from fedlocal.utils.determinism import use_cudnn_determinism
+from fedlocal.utils.deviations import accept
 from fedlocal.utils.device import describe_device
 from fedlocal.utils.errors import list_causes
 from fedlocal.vectors.trees import leaves
@@ -110,7 +111,7 @@ def _build_node_and_handle(
         state = Path(node_request.state or Path(limits.folder, "state"), "budget")
         node_request = node_request._replace(state=str(state))
     try:
-        node, digest, deterministic, split = get_or_build_node(node_request, limits)
+        node, digest, deterministic, accepted, split = get_or_build_node(node_request, limits)
     except Refused as error:
         _log_refusal(site, node_request, str(error))
         refusal = add_site_name_and_version(encode_refusal(RUN_MISMATCH, str(error)), site.name)
@@ -119,7 +120,7 @@ def _build_node_and_handle(
             append_error(site.folder, error.__cause__)
             _flag_transient_or_data_fault(refusal, error)
         return refusal, node_request.kept
-    with use_cudnn_determinism(deterministic):
+    with use_cudnn_determinism(deterministic), accept(*accepted):
         return handle_with_node(node, digest, node_request, site, limits, split)
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, require_file
+from fedlocal.utils.deviations import accept
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_toml
@@ -81,6 +82,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="the node that holds the table; one with a privacy budget refuses (default: any node"
         " around the table, next to it, or in the working directory)",
     )
+    add("--accept", action="append", metavar="NAME", help="accept what a refusal names")
     add("--positive", metavar="CLASS", help="the positive class in binary classification")
     add(
         "--indicators",
@@ -100,7 +102,8 @@ def run_describe(options: argparse.Namespace) -> int:
     handler = _SettingsAsFlagsLogHandler()
     logger.addHandler(handler)
     try:
-        text, notes = _compute_or_merge_table_stats(options)
+        with accept(*options.accept or ()):
+            text, notes = _compute_or_merge_table_stats(options)
     except ValueError as error:
         raise ValueError(rewrite_as_flags(str(error))) from error
     finally:
@@ -182,7 +185,8 @@ def rewrite_as_flags(line: str) -> str:
     "say --missing 'age:-1', or --group id"
     """
     line = re.sub(r"""'dataset\.(drop|keep|missing|units)=\["?(.*?)"?]'""", r"--\1 '\2'", line)
-    return re.sub(r"dataset\.(group|positive)=", r"--\1 ", line)
+    line = re.sub(r"set accept=\[(\w+)].*", r"add --accept \1", line)
+    return re.sub(r"dataset\.(group|positive|target|task)=", r"--\1 ", line)
 
 
 def _print_with_settings_as_flags(line: str) -> None:

@@ -20,7 +20,7 @@ from fedlocal.objective.network.frozen import (
     find_shareable_frozen_parameters,
     get_sparse_indices_and_values,
 )
-from fedlocal.utils.run_warnings import warn
+from fedlocal.utils.deviations import refuse_deviation
 
 # Bytes of frozen parameters up to which a watched gradient compares all of them.
 _WATCHED_BYTES = 16 << 20
@@ -42,7 +42,7 @@ class Writes:
         unused: Trained parameters for which a backward pass writes no gradient.
         is_conditional: Whether the model may branch on state or values, so that later calls may
             modify more than the test calls did.
-        exempt: Buffers and attributes whose changes cause no warning, because they are expected or
+        exempt: Buffers and attributes whose changes are not refused, because they are expected or
             have already been reported.
     """
 
@@ -74,7 +74,7 @@ def guard_constant_tensors(
 ) -> Iterator[None]:
     """Check that code in the context leaves a model's supposedly constant tensors unchanged.
 
-    A changed buffer causes one warning, unless the buffer is already known to change. `tensors`
+    A changed buffer is refused, unless the buffer is already known to change. `tensors`
     gives access to the model's tensors when the context exits.
 
     Raises:
@@ -100,18 +100,18 @@ def guard_constant_tensors(
         after = current.get(name, before)
         if not is_buffer_resized(before, after) and not are_identical(after, before):
             writes.exempt.add(name)
-            warn(
+            refuse_deviation(
+                "model_state",
                 f"forward has changed the buffer {name}, which it did not write to in the trial"
                 " before the first round. This buffer is not averaged, kept for each client or"
                 " saved, so results that depend on it are wrong; write to it in every call, as in"
                 " buffer.copy_(torch.where(condition, new, buffer))",
-                stacklevel=2,
             )
 
 
 @contextmanager
-def warn_on_attribute_changes(model: nn.Module, writes: Writes) -> Iterator[None]:
-    """Warn if code in the context unexpectedly changes a Python attribute of the model.
+def guard_attributes(model: nn.Module, writes: Writes) -> Iterator[None]:
+    """Refuse a model if code in the context unexpectedly changes a Python attribute of the model.
 
     Such state is neither kept per client nor saved. The check applies only to models that may
     branch on state or values, and that showed no such state in the test calls before training.
@@ -130,7 +130,7 @@ def warn_on_attribute_changes(model: nn.Module, writes: Writes) -> Iterator[None
         # A recurrent layer keeps the parameters of each call in a list.
         if strip_subscripts(path) not in writes.exempt and "_flat_weight" not in path:
             writes.exempt.add(strip_subscripts(path))
-            warn_of_stateful_attribute(path)
+            refuse_stateful_attribute(path)
 
 
 def strip_subscripts(path: str) -> str:
@@ -138,14 +138,13 @@ def strip_subscripts(path: str) -> str:
     return path.partition("[")[0]
 
 
-def warn_of_stateful_attribute(path: str) -> None:
-    """Warn that the model keeps state in a Python attribute."""
-    warn(
-        f"forward changes the attribute {strip_subscripts(path)}, so clients train eagerly and one"
-        " at a time. All clients of a process share this value, and evaluations, checkpoints and"
-        " the returned model do not get it; if results depend on it, keep it in a tensor that"
-        " __init__ passes to register_buffer",
-        stacklevel=2,
+def refuse_stateful_attribute(path: str) -> None:
+    """Refuse a model that keeps state in a Python attribute."""
+    refuse_deviation(
+        "model_state",
+        f"forward changes the attribute {strip_subscripts(path)}. All clients of a process share"
+        " this value, and evaluations, checkpoints and the returned model do not get it; keep it in"
+        " a tensor that __init__ passes to register_buffer",
     )
 
 

@@ -27,7 +27,7 @@ from fedlocal.objective.network.attributes import (
     restore_attributes_on_exit,
 )
 from fedlocal.objective.network.evaluation_state import ensure_stateless_evaluation
-from fedlocal.objective.network.writes import warn_of_stateful_attribute
+from fedlocal.objective.network.writes import refuse_stateful_attribute
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.stages.loss_choice import ChosenLoss
 from fedlocal.objective.stages.placement import PlacedModel
@@ -71,7 +71,7 @@ def verify_objective(
             ),
         )
     if state := exclude_torchmetrics_paths(placed.model, objective.writes.attributes):
-        warn_of_stateful_attribute(state[0])
+        refuse_stateful_attribute(state[0])
     if accumulate > 1:
         objective = replace(objective, accumulate=accumulate)
         check = partial(

@@ -24,8 +24,8 @@ from fedlocal.objective.network.forward import Task, assemble_model_batch, call_
 from fedlocal.objective.network.writes import (
     Writes,
     copy_reassigned_parameters,
+    guard_attributes,
     guard_constant_tensors,
-    warn_on_attribute_changes,
 )
 from fedlocal.objective.precision import Precision
 from fedlocal.objective.randomness.random_source import make_seeded_random_context
@@ -157,7 +157,7 @@ class BatchLoss:
         """Compute the gradient, and copy parameters that the model reassigns into `point`."""
         with (
             guard_constant_tensors(self.model, self._tensors, self.writes),
-            warn_on_attribute_changes(self.model, self.writes),
+            guard_attributes(self.model, self.writes),
         ):
             grad = self._differentiate(point, rest)
         current = self._tensors.get_current()

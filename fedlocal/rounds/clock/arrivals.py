@@ -1,17 +1,17 @@
 """Read and write the event log of a real asynchronous run, and replay it as a clock."""
 
-import csv
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from hashlib import sha256
 from math import inf
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from fedlocal.data.tables.files.frames import read_table_file
 from fedlocal.rounds.clock.clock import Clock
-from fedlocal.utils.reading import read_json, read_text, wrap_parse_errors
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import ARRIVALS, SUMMARY
 
 HEADER = "seconds,event,client,steps"
@@ -94,7 +94,7 @@ def read_arrivals(path: str | Path) -> Clock:
         file /= ARRIVALS
     if not file.exists():
         raise FileNotFoundError(f"no file {file}; only a run with runtime.arrivals=real writes it")
-    events = parse_events(read_text(file), file)
+    events = read_events(file)
     digest = sha256(format_events(events).encode()).hexdigest()[:16]
     return StoredClock(digest=digest, events=tuple(events), sizes=_read_client_sizes(file.parent))
 
@@ -112,63 +112,35 @@ def format_events(events: Iterable[Event]) -> str:
     return "".join(f"{one.seconds:.3f},{one.kind},{one.client},{one.steps}\n" for one in events)
 
 
-def parse_events(text: str, file: Path) -> list[Event]:
-    """Parse the text of `arrivals.csv`; raise FileRefused for invalid or misordered events."""
+def read_events(file: Path) -> list[Event]:
+    """Read `arrivals.csv`; raise FileRefused for invalid or misordered events."""
+    sheet = read_table_file(file, encoding="utf-8", names=_COLUMNS)
+    frame = sheet.frame.rename(columns=str.lower)
     events = list[Event]()
     busy = set[int]()
     with wrap_parse_errors(file, "the order of arrivals"):
-        for number, cells in _read_rows(text.split("\n")):
+        names = [name.removesuffix(".1") for name in frame]
+        if any(names.count(column) != 1 for column in _COLUMNS):
+            raise ValueError(f"it needs a header that names each of the columns {HEADER} once")
+        for row, cells in enumerate(frame.to_dict("records")):
             try:
                 event = _parse_event(cells)
             except ValueError as error:
-                raise ValueError(f"line {number} is not an event: {error}") from None
+                raise ValueError(f"line {sheet.find_line(row)} is not an event: {error}") from None
             is_earlier = bool(events) and event.seconds < events[-1].seconds
             # A request can be opened only for an idle client, and closed only for a busy one.
             opens_request = event.kind is EventKind.DISPATCH
             if is_earlier or opens_request == (event.client in busy):
-                raise ValueError(f"line {number} is out of order; lines were sorted or removed")
+                line = sheet.find_line(row)
+                raise ValueError(f"line {line} is out of order; lines were sorted or removed")
             busy ^= {event.client}
             events.append(event)
     return events
 
 
-def _read_rows(lines: list[str]) -> Iterator[tuple[int, dict[str, str]]]:
-    """Yield (line number, cells by column name) for each non-empty data row of `arrivals.csv`."""
-    start, separator = _find_header(lines)
-    names = _split_line(lines[start].lower(), separator)
-    for number, line in enumerate(lines[start + 1 :], start=start + 2):
-        if any(row := _split_line(line, separator)):
-            cells = dict.fromkeys(_COLUMNS, "") | dict(zip(names, row, strict=False))
-            if separator != ",":
-                cells["seconds"] = cells["seconds"].replace(",", ".")
-            yield number, cells
-
-
-def _find_header(lines: list[str]) -> tuple[int, str]:
-    """Find the header of `arrivals.csv`; return its line index and the column separator.
-
-    Lines above the header, such as a title, are skipped.
-
-    Raises:
-        ValueError: No line names each required column exactly once.
-    """
-    for index, line in enumerate(lines):
-        for separator in ",;\t":
-            names = _split_line(line.lower(), separator)
-            if all(names.count(column) == 1 for column in _COLUMNS):
-                return index, separator
-    raise ValueError(f"it needs a header that names each of the columns {HEADER} once")
-
-
-def _split_line(line: str, separator: str) -> list[str]:
-    """Split a CSV line into cells without surrounding whitespace."""
-    cells = next(csv.reader([line], delimiter=separator, skipinitialspace=True))
-    return [cell.strip() for cell in cells]
-
-
-def _parse_event(cells: dict[str, str]) -> Event:
+def _parse_event(cells: dict[str, Any]) -> Event:
     """Parse one row, given as cells by column name; raise ValueError for an invalid cell."""
-    kind = cells["event"].lower()
+    kind = str(cells["event"]).lower()
     if kind not in list(EventKind):
         raise ValueError(f"event must be one of {', '.join(EventKind)}, got {cells['event']!r}")
     return Event(
@@ -179,7 +151,7 @@ def _parse_event(cells: dict[str, str]) -> Event:
     )
 
 
-def _parse_number(cells: dict[str, str], column: str, minimum: int, must_be_integer: bool) -> float:
+def _parse_number(cells: dict[str, Any], column: str, minimum: int, must_be_integer: bool) -> float:
     """Parse a column's cell as a finite number >= `minimum`; an integer if `must_be_integer`."""
     with suppress(ValueError):
         value = float(cells[column])

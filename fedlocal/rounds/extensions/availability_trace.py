@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.machines.first_line import read_with_header_hint
+from fedlocal.data.tables.files.frames import read_table_file
+from fedlocal.data.tables.files.packing import EXCEL_MAGIC, PARQUET_MAGIC
 from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
@@ -20,10 +21,10 @@ from fedlocal.utils.reading import (
     FileRefused,
     read_decompressed_bytes,
     read_json,
+    read_text,
     wrap_parse_errors,
 )
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.text_encoding import SAMPLE_BYTES, detect_encoding
 from fedlocal.vectors.trees import Tree
 
 log = get_logger(__name__)
@@ -162,11 +163,10 @@ def read_availability(
         )
     if repeat_seconds is not None:
         check_number("availability.repeat_seconds", repeat_seconds, above=0)
-    head = read_decompressed_bytes(file)[:SAMPLE_BYTES]
-    bom_length, encoding = detect_encoding(head)
+    head = read_decompressed_bytes(file)[:4]
     if head.startswith(b"\x80"):
         columns, count = _parse_fedscale_trace(file, _load_plain_pickle(file))
-    elif head[bom_length:].decode(encoding, "replace").lstrip().startswith("{"):
+    elif head not in (EXCEL_MAGIC, PARQUET_MAGIC) and read_text(file).lstrip().startswith("{"):
         columns, count = _parse_fedscale_trace(file, read_json(file))
     else:
         columns, count = _read_table_trace(file)
@@ -200,7 +200,7 @@ def _read_table_trace(file: Path) -> tuple[IntervalColumns, int | None]:
     Raises:
         FileRefused: A column or a cell is missing or invalid.
     """
-    frame = read_with_header_hint(file, COLUMNS).frame
+    frame = read_table_file(file, encoding="utf-8", names=COLUMNS).frame
     names = [str(name).lower() for name in frame]
     if names == ["column 1", "column 2", "column 3"]:
         names = COLUMNS

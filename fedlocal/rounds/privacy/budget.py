@@ -36,9 +36,14 @@ def check_privacy_budget(sim: Simulation, epsilon: float | None) -> None:
         if epsilon is not None or cost.epsilon is None or not isfinite(cost.epsilon)
     ]
     if reasons:
+        is_bounded = all(
+            cost.epsilon is not None and isfinite(cost.epsilon) for cost in account.learnt
+        )
         raise BudgetExceeded(
             f"{budget} does not cover {'. Nor does it cover '.join(reasons)}. With privacy.noise"
             " and no budget, the run trains and reports its true epsilon"
+            + ", which goal.metric=epsilon goal.target=E keeps below E"
+            * is_bounded
         )
     if epsilon is None:
         return

@@ -71,11 +71,14 @@ class Checkpoints(Callback):
     def on_round(self, run: Snapshot) -> None:
         saves_end = bool(self._schedule.every) and has_ended_with_budget(run)
         if self._pending_signals or self._timer.is_due(run.round) or saves_end:
-            progress = run.compact_progress
-            weights = self._trainer.collect_weights(progress.state)
-            checkpoint = Checkpoint(self._identity, progress, weights)
-            save_checkpoint(self._folder, checkpoint, self._journal)
-            self._timer.restart()
+            self.save(run)
+
+    def save(self, run: Snapshot) -> None:
+        """Write a checkpoint now."""
+        progress = run.compact_progress
+        weights = self._trainer.collect_weights(progress.state)
+        save_checkpoint(self._folder, Checkpoint(self._identity, progress, weights), self._journal)
+        self._timer.restart()
 
     @cached_property
     def _identity(self) -> Identity:

@@ -59,9 +59,14 @@ class Identity(NamedTuple):
     threads: int
     version: str
 
+    @property
+    def is_streamed(self) -> bool:
+        """True if the run streams its inputs, so that `data` has a second digest."""
+        return " " in self.data
+
     def has_same_split(self, other: "Identity") -> bool:
         """Return whether both runs stream their inputs, and have the same targets and partition."""
-        return " " in self.data and self.data.split()[1:] == other.data.split()[1:]
+        return self.is_streamed and self.data.split()[1:] == other.data.split()[1:]
 
     def difference(self, other: "Identity") -> str:
         """Name what differs in the other run, the settings or the data; "" if neither does."""

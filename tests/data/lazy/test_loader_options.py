@@ -248,11 +248,11 @@ def test_a_loaded_dataset_that_no_seed_repeats_is_detected(kind, caplog):
 
 
 @both_kinds
-def test_class_lists_are_compared_behind_wrappers(kind, caplog):
+def test_class_lists_are_compared_behind_wrappers(kind):
     first, second = TensorDataset(X, Y), TensorDataset(X, Y)
     first.class_to_idx, second.class_to_idx = {"ant": 0, "bee": 1}, {"bee": 0}
-    run(kind(period=1), [DataLoader(data.ConcatDataset([first, second]), 4)])
-    assert "class 0 is 'ant' in part 0 of client 0, but 'bee'" in caplog.text
+    with pytest.raises(ValueError, match="class 0 is 'ant' in part 0 of client 0, but 'bee'"):
+        run(kind(period=1), [DataLoader(data.ConcatDataset([first, second]), 4)])
 
 
 @pytest.mark.each_value

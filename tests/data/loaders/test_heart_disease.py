@@ -114,13 +114,16 @@ def test_cholesterol_of_zero_is_no_measurement():
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        ("1,2,3", "3 columns; 14 needed"),
-        (CLEVELAND.splitlines()[0] + ",1", "15 columns; 14 needed"),
-        ("60,1,5,130,200,0,2,150,0,1,1,0,3,0", r"cp is 5; it must be one of (1, 2, 3, 4) or ?"),
-        ("60,1,4,130,200,0,2,150,0,1,1,0,4,0", r"thal is 4; it must be one of (3, 6, 7) or ?"),
-        ("?,1,4,130,200,0,2,150,0,1,1,0,3,0", "age is missing"),
-        ("60,1,4,130,200,0,2,150,0,1,1,0,3,?", "the target is ?; it must be 0 to 4"),
-        ("60,1,4,x,200,0,2,150,0,1,1,0,3,0", "could not convert string to float: 'x'"),
+        ("1,2,3", "3 cells, and 14"),
+        (CLEVELAND.splitlines()[0] + ",1", "15 cells, and 14"),
+        (
+            "60,1,5,130,200,0,2,150,0,1,1,0,3,0",
+            "the column cp has 5, which is none of (1, 2, 3, 4)",
+        ),
+        ("60,1,4,130,200,0,2,150,0,1,1,0,4,0", "the column thal has 4"),
+        ("?,1,4,130,200,0,2,150,0,1,1,0,3,0", "the column age has nan, but every patient"),
+        ("60,1,4,130,200,0,2,150,0,1,1,0,3,?", "the column target has nan"),
+        ("60,1,4,x,200,0,2,150,0,1,1,0,3,0", "the column trestbps has 'x'"),
     ],
 )
 def test_bad_line_is_named(folder, line, reason):
@@ -128,13 +131,13 @@ def test_bad_line_is_named(folder, line, reason):
     file.write_text(HEADER + CLEVELAND + "\n" + line + "\n")
     with pytest.raises(ValueError) as error:
         heart_disease(folder)
-    assert str(error.value) == f"{file}, line 6: {reason}"
+    assert str(error.value).startswith(f"{file}, line 6: {reason}")
 
 
 def test_missing_and_empty_files(folder):
     file = folder / "processed.va.data"
     file.write_text(HEADER)
-    with pytest.raises(ValueError, match=r"processed\.va\.data: no patients in the file"):
+    with pytest.raises(ValueError, match=r"processed\.va\.data: no examples below the header"):
         heart_disease(folder)
     file.unlink()
     with pytest.raises(FileNotFoundError, match=r"no file .*processed\.va\.data; one of UCI's"):

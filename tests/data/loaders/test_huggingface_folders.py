@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 import torch
 
+from fedlocal import accept
 from fedlocal.data import huggingface, shakespeare
 from fedlocal.data.loaders.huggingface_folders import load_folder_splits
 from tests.support.data.hub import hub, speech, windows_of, write_shakespeare  # noqa: F401
@@ -118,7 +119,10 @@ def test_the_types_of_columns_follow_from_all_files(ending, tmp_path):
     test = {"a": [0.5, 1.5], "site": ["7", "007"], "label": ["2", "other"]}
     for split, columns in (("train", train), ("test", test)):
         WRITERS[ending](pd.DataFrame(columns), tmp_path / f"{split}.{ending}")
-    data = huggingface(tmp_path, client="site")
+    with pytest.raises(ValueError, match="the classes are numbers, apart from other"):
+        huggingface(tmp_path, client="site")
+    with accept("mixed_labels"):
+        data = huggingface(tmp_path, client="site")
     assert data.x_test.flatten().tolist() == [0.5, 1.5]
     assert (data.y_train.tolist(), data.y_test.tolist()) == ([0, 1], [1, 2])
     assert data.client_names == ["007", "7"] and data.test_client_ids.tolist() == [1, 0]

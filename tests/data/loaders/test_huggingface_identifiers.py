@@ -1,5 +1,6 @@
 """Identifier columns, channel order and column types of Hugging Face datasets."""
 
+from contextlib import nullcontext
 from importlib.util import find_spec
 
 import numpy as np
@@ -7,7 +8,7 @@ import pytest
 import torch
 
 from fedlocal.data import huggingface
-from fedlocal.data.loaders.huggingface_identifiers import warn_of_misjudged_id_columns
+from fedlocal.data.loaders.huggingface_identifiers import check_identifier_columns
 from tests.support.data.huggingface import table
 
 pytestmark = pytest.mark.skipif(find_spec("datasets") is None, reason="an extra")
@@ -27,49 +28,47 @@ def save(folder, train, test=None):
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("name", "values", "width", "width_by_name", "warns"),
+    ("name", "values", "width", "in_python"),
     [
-        ("Unnamed: 0", ROWS * 3, 1, 2, True),
-        ("row", ROWS, 1, 2, True),
-        ("PassengerId", ROWS * 7, 1, 2, True),
-        ("mrn", ROWS // 3, 1, 2, True),
-        ("body_mass_index", ROWS / 8, 2, 1, False),
-        ("body_mass_index", [None, *ROWS[1:] / 8], 1, 1, True),
-        ("pain_index", ROWS % 4, 1, 1, True),
-        ("site_id", ROWS % 4, 1, 1, False),
-        ("idx", ROWS * 3, 1, 1, False),
-        ("__index_level_0__", ROWS * 3, 1, 1, False),
-        ("income", ROWS * 7, 2, 2, False),
+        ("Unnamed: 0", ROWS * 3, 1, "warned"),
+        ("row", ROWS, 1, "warned"),
+        ("PassengerId", ROWS * 7, 1, "warned"),
+        ("mrn", ROWS // 3, 1, "warned"),
+        ("body_mass_index", ROWS / 8, 2, "refused"),
+        ("pain_index", ROWS % 4, 2, "refused"),
+        ("site_id", ROWS % 4, 1, ""),
+        ("idx", ROWS * 3, 1, ""),
+        ("__index_level_0__", ROWS * 3, 1, ""),
+        ("income", ROWS * 7, 2, ""),
     ],
 )
-def test_identifiers(tmp_path, caplog, name, values, width, width_by_name, warns):
+def test_identifiers(tmp_path, caplog, name, values, width, in_python):
     whole = table(**BASE, **{name: values})
     data = huggingface(save(tmp_path, whole))
     assert data.x_train.shape == (20, width) and data.x_test.shape == (10, width)
     assert data.x_train[:, 0].tolist() == (ORDER[:20] / 4).tolist()
-    assert (f"dataset.keep=[{name}]" in caplog.text) == warns
-    if values[0] is not None:
-        assert huggingface(tmp_path, keep=[name]).x_train.shape == (20, 2)
+    assert (f"not used: {name}" in caplog.text) == (width == 1)
+    assert huggingface(tmp_path, keep=[name]).x_train.shape == (20, 2)
     caplog.clear()
     *clients, test = (whole.select(ORDER[k::3]) for k in range(3))
-    warn_of_misjudged_id_columns(clients, [test, None])
-    remedy = f".remove_columns({name!r})" if width_by_name == 2 else f".rename_column({name!r}"
-    assert [remedy in line for line in caplog.messages] == [True] * (
-        warns or width != width_by_name
-    )
+    with (
+        pytest.raises(ValueError, match="rename_column")
+        if in_python == "refused"
+        else nullcontext()
+    ):
+        check_identifier_columns(clients, [test, None])
+    assert (f".remove_columns({name!r})" in caplog.text) == (in_python == "warned")
 
 
 def test_counter_of_clients_is_found_beside_an_overlapping_test_set(caplog):
     whole = table(**BASE, row=ROWS)
-    warn_of_misjudged_id_columns(
-        [whole.select(ORDER[k::2]) for k in range(2)], [whole.select([7, 3])]
-    )
+    check_identifier_columns([whole.select(ORDER[k::2]) for k in range(2)], [whole.select([7, 3])])
     assert "the input row is a row counter" in caplog.text
 
 
 def test_other_sets_get_no_warning(caplog):
     for given in ((ROWS, ROWS), table(a=ROWS, b=ROWS), table(x=ROWS, label=ROWS % 3)):
-        warn_of_misjudged_id_columns([given])
+        check_identifier_columns([given])
     assert not caplog.messages
 
 

@@ -53,9 +53,7 @@ def test_libsvm_of_scikit(tmp_path):
             data = libsvm(tmp_path / "d", test_fraction=0, num_features=num_features)
             assert data.x_train.tolist() == x.tolist()
     write(tmp_path / "d", "1 0:1\n2 3:1\n")
-    with pytest.raises(
-        ValueError, match=r"from 0 to 3, which requires dataset\.num_features=4, got"
-    ):
+    with pytest.raises(ValueError, match="was set to 3, but input file contains 4 features"):
         libsvm(tmp_path / "d", num_features=3)
 
 
@@ -67,26 +65,31 @@ def test_libsvm_width_and_split(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("line", "reason"),
+    "line",
     [
-        ("+1 1:0.5 3", "expected 'index:value' but found '3'"),
-        ("+1 1:0.5 3:x", "expected 'index:value' but found '3:x'"),
-        ("+1 1:2:3", "expected 'index:value' but found '1:2:3'"),
-        ("+1 a:2", "expected 'index:value' but found 'a:2'"),
-        ("yes 1:2", "label 'yes' is not a number"),
-        ("1.5 1:2", f"label '1.5' {NO_CLASS}"),
-        ("nan 1:2", f"label 'nan' {NO_CLASS}"),
-        ("+1 -1:2", "indices must begin at 0 or 1 and ascend, got [-1]..."),
-        ("+1 2:2 1:2", "indices must begin at 0 or 1 and ascend, got [2, 1]..."),
-        ("+1 2:2 2:2", "indices must begin at 0 or 1 and ascend, got [2, 2]..."),
-        ("+1 9:2", "index 9 is above num_features=4"),
+        "1 1:0.5 3",
+        "1 3:x",
+        "1 1:2:3",
+        "1 a:2",
+        "yes 1:2",
+        "1 -1:2",
+        "1 2:2 1:2",
+        "1 2:2 2:2",
+        "1 9:2",
     ],
 )
-def test_libsvm_names_the_bad_line(tmp_path, line, reason):
-    path = write(tmp_path / "bad.txt", f"-1 1:1\n\n{line}\n")
-    with pytest.raises(ValueError) as error:
-        libsvm(path, num_features=4)
-    assert str(error.value) == f"{path}, line 3: {reason}"
+def test_libsvm_names_the_bad_line(tmp_path, line):
+    good = write(tmp_path / "good.txt", "-1 1:1\n1 2:1")
+    bad = write(tmp_path / "bad.txt", f"-1 1:1\n\n{line}\n1 1:1\n")
+    for path, test in ((bad, None), (bad, good), (good, bad)):
+        with pytest.raises(ValueError, match=r"bad\.txt, line 3: .*ascending pairs index:value"):
+            libsvm(path, num_features=4, test=test)
+
+
+@pytest.mark.parametrize(("label", "reason"), [("1.5", NO_CLASS), ("nan", "not a finite number")])
+def test_libsvm_labels_of_classes_are_whole(tmp_path, label, reason):
+    with pytest.raises(ValueError, match=reason):
+        libsvm(write(tmp_path / "d", f"1 1:1\n{label} 1:2\n"))
 
 
 def test_libsvm_targets_that_are_numbers(tmp_path):
@@ -101,7 +104,7 @@ def test_libsvm_targets_that_are_numbers(tmp_path):
     )
     assert (len(whole.y_train), len(whole.y_test)) == (8, 2)
     assert sorted([*whole.y_train[:, 0], *whole.y_test[:, 0]]) == list(range(10))
-    with pytest.raises(ValueError, match="line 1: target 'inf' is not a finite number"):
+    with pytest.raises(ValueError, match="a label is not a finite number"):
         libsvm(write(tmp_path / "i", "inf 1:1\n"), task="regression")
 
 
@@ -365,16 +368,16 @@ def test_npz_says_what_it_takes_for_granted(tmp_path, caplog):
 def test_libsvm_of_another_encoding_and_of_a_wrong_index(tmp_path):
     path = tmp_path / "d"
     path.write_bytes(b"1 1:2 # caf\xe9\n2 1:1\n")
-    with pytest.raises(ValueError, match="d: not UTF-8 text"):
+    with pytest.raises(ValueError, match="d, line 1: not text in utf-8"):
         libsvm(path)
-    path.write_text(f"1 1:2 {10**15}:1\n2 1:1\n")
+    path.write_text(f"1 1:2 {10**9}:1\n2 1:1\n")
     with pytest.raises(ValueError) as error:
         libsvm(path)
     assert str(error.value) == (
-        f"{path}: {path.stat().st_size} bytes that take 8e+06 GB or more of memory, over 1000 times"
-        f" as much; if the largest index is right, set dataset.num_features={10**15}"
+        f"{path}: {path.stat().st_size} bytes that take 8 GB or more of memory, over 1000 times"
+        f" as much; if the largest index is right, set dataset.num_features={10**9}"
     )
-    with pytest.raises(ValueError, match="features do not fit into memory as a matrix; is the"):
+    with pytest.raises(ValueError, match="more than fits into memory"):
         libsvm(path, num_features=10**15)
 
 

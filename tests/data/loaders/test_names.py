@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from fedlocal import accept
 from fedlocal.data import csv, huggingface, imagefolder, leaf, npz, text_csv
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 
@@ -24,10 +25,13 @@ def test_npz(tmp_path, caplog):
     assert f"several spellings are read as one name: {NAME}" in caplog.text
 
 
-def test_names_that_differ_in_case_stay_apart_with_a_warning(tmp_path, caplog):
-    np.savez(tmp_path / "a.npz", x=X, y=IDS, client_ids=["bern", "Bern"] * 3)
-    assert npz(tmp_path / "a.npz").client_names == ["Bern", "bern"]
-    assert "kept apart; use one spelling if they mean the same: Bern, bern" in caplog.text
+@pytest.mark.parametrize("other", ["bern", "Bern."])
+def test_similar_names_are_refused_unless_accepted(tmp_path, other):
+    np.savez(tmp_path / "a.npz", x=X, y=IDS, client_ids=[other, "Bern"] * 3)
+    with pytest.raises(ValueError, match=f"Bern and {other} seem to be the same name"):
+        npz(tmp_path / "a.npz")
+    with accept("similar_names"):
+        assert npz(tmp_path / "a.npz").client_names == ["Bern", other]
 
 
 @pytest.mark.parametrize("encoded", [False, True])
@@ -110,5 +114,6 @@ def test_a_folder_of_tables_and_the_runs_that_read_it(tmp_path, caplog):
     # A stored layout without an owner keeps its file a client of its own.
     for layout in content["layouts"].values():
         layout.pop("owner", None)
-    names = csv(folder, stored=json.dumps(content)).client_names
+    with accept("similar_names"):
+        names = csv(folder, stored=json.dumps(content)).client_names
     assert len(names or ()) == len({*folder.iterdir()})

@@ -81,69 +81,6 @@ def test_names_in_other_letter_case_are_matched(saved, tmp_path, caplog):
     )
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize(
-    ("values", "named"),
-    [
-        ([["m", "w"], ["m", "f"]], "sex = f (b), sex = w (a)"),
-        (
-            [["ja", "nein"]] * 2 + [["yes", "no"]] * 2,
-            "sex = ja (a, b), sex = nein (a, b), sex = no (c, d)",
-        ),
-        ([[0, 1], [1, 2]], "sex = 0 (a), sex = 2 (b)"),
-    ],
-)
-def test_values_of_some_clients_are_named(saved, caplog, values, named):
-    files = [
-        saved(BASE.assign(sex=own * 30), f"h/{k}.csv")
-        for k, own in zip("abcd", values, strict=False)
-    ]
-    read_table(files[0].parent, target="outcome")
-    assert f"are they spelled the same way? {named}" in caplog.text
-    caplog.clear()
-    build_shared_preprocessing({file.stem: describe_table(file, "outcome") for file in files})
-    assert named in caplog.text or values[0] == [0, 1]
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(
-    ("value", "count", "is_named"),
-    [("Ireland", 2, False), ("Mexcio", 1, True), ("U.S.", 1, True), ("America", 20, True)],
-)
-def test_a_rare_category_is_named_if_it_resembles_another(saved, caplog, value, count, is_named):
-    countries = ["US", "Mexico", "Iran", "India", "Peru", "Cuba"] * 10
-    saved(BASE.assign(country=countries), "h/a.csv")
-    other = saved(BASE.assign(country=[value] * count + countries[count:]), "h/b.csv")
-    read_table(other.parent, target="outcome")
-    assert (f"spelled the same way? country = {value} (b)" in caplog.text) == is_named
-    assert len(caplog.messages) == is_named
-
-
-COUNTRIES = ["US", "Mexico", "Iran", "India", "Peru", "Cuba"]
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(
-    ("first", "second", "named"),
-    [
-        ([], COUNTRIES * 5 + ["Laos"] * 5, ""),
-        (["Laos"] + ["Chad"] * 5, COUNTRIES * 5 + ["Chad"] + ["Laos"] * 5, ""),
-        (["Laos"], COUNTRIES * 5 + ["Mexcio"] * 5, "Mexcio"),
-        ([], ["America", *COUNTRIES[1:]] * 5, "America"),
-        (["Laos"], ["US", "MX", "IR", "IN", "PE", "CU"] * 5 + ["LA"], "CU"),
-    ],
-)
-def test_descriptions_tell_rare_categories_from_spellings(saved, caplog, first, second, named):
-    columns = {"a": COUNTRIES * 5 + first, "b": second}
-    descriptions = {}
-    for site, values in columns.items():
-        table = BASE.assign(country=values + values[:1] * (len(BASE) - len(values)))
-        descriptions[site] = describe_table(saved(table, f"{site}.csv"), "outcome")
-    build_shared_preprocessing(descriptions)
-    assert (f"country = {named} (b)" in caplog.text) == bool(named)
-    assert len(caplog.messages) == bool(named)
-
-
 def test_clients_that_are_alike_get_no_line(saved, caplog):
     frame = BASE.assign(site=np.repeat([*"abc"], 20), sex=RNG.choice([*"fm"], 60))
     csv(saved(frame.assign(pain=RNG.integers(0, 4, 60))), "outcome", "site")
@@ -188,8 +125,8 @@ def test_a_bad_cell_is_named_with_file_and_line(saved):
 
 
 def test_doubled_clients_and_files_are_named(saved, caplog):
-    read_table(saved(BASE.assign(site=["Ost", "ost", "West"] * 20)), "outcome", "site")
-    assert "whose names seem to be the same: Ost, ost" in caplog.text
+    with pytest.raises(ValueError, match="the clients: Ost and ost seem to be the same name"):
+        read_table(saved(BASE.assign(site=["Ost", "ost", "West"] * 20)), "outcome", "site")
     first, _ = saved(BASE, "h/a.csv"), saved(BASE, "h/b.csv")
     for read in (lambda: read_table(first.parent), lambda: csv(first, test=str(first))):
         caplog.clear()

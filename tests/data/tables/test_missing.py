@@ -21,7 +21,7 @@ def patients(values, **more):
 @pytest.mark.parametrize(
     ("values", "code"),
     [
-        *((CHOL, code) for code in (-999, 9999, 999.9, -1, 0, 5000)),
+        *((CHOL, code) for code in (-999, 9999, 999.9, -1)),
         (RNG.integers(0, 12, 200), -1),
         (RNG.integers(0, 2, 200), 9),
         (RNG.normal(size=200), -99),

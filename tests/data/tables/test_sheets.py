@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 from fedlocal.data.tables.files import examples, header, layout, parsing
-from fedlocal.data.tables.files.frames import read_table_file, warn_of_almost_numeric_columns
+from fedlocal.data.tables.files.frames import read_table_file
 from fedlocal.data.tables.inputs import Category
 from tests.support.data.files import written
 
@@ -95,7 +95,7 @@ def test_rows_of_a_sheet_and_of_parquet(tmp_path):
 
 def test_a_layout_stands_in_place_of_all_guesses(tmp_path, monkeypatch):
     path = written(tmp_path, REPORT.replace("first", "Genève").encode("cp1252"))
-    first = read_table_file(path)
+    first = read_table_file(path, encoding="cp1252")
     assert first.layout == {
         **{"encoding": "cp1252", "separator": ";", "decimal": ",", "above": 2},
         **{"header": True, "units": True, "totals": 1, "below": 1},
@@ -212,12 +212,11 @@ def test_arff_with_a_mark_and_bytes_that_look_like_breaks(tmp_path):
     assert read_table_file(written(tmp_path, text)).frame.town.tolist() == ["Åre", "Ulm"]
 
 
-def test_values_that_are_mostly_below_a_limit_are_named_in_few_columns(tmp_path, caplog):
+def test_values_that_are_mostly_below_a_limit_are_named(tmp_path):
     rows = "".join(",".join([cell] * 7) + "\n" for cell in ("0.5", "<0.1", "<0.1"))
     sheet = read_table_file(written(tmp_path, "a,b,c,d,e,f,g\n" + rows), header=True)
-    warn_of_almost_numeric_columns(sheet.path, sheet.non_numeric)
     assert [*sheet.non_numeric] == [*"abcdefg"]
-    assert caplog.text.count("'<0.1' in line 3 and 1 more") == 5 and "2 more columns" in caplog.text
+    assert sheet.non_numeric["g"].startswith("'<0.1' in line 3 and 1 more")
 
 
 @pytest.mark.extended

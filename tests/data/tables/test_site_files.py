@@ -1,12 +1,14 @@
 """The sites' training, test and validation tables in one folder equal those in two folders."""
 
 import json
+from itertools import product
 
 import numpy as np
 import pandas as pd
 import pytest
 import torch
 
+from fedlocal import accept
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import csv
@@ -65,21 +67,25 @@ def test_an_ambiguous_folder_is_shown_the_layouts(tmp_path, name, problem):
         csv(tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("name", "warns"),
-    [
-        ("val", True),
-        ("stress_test", True),
-        ("southEval", True),
-        ("latest", False),
-        ("testa", False),
-    ],
-)
-def test_a_client_that_ends_in_a_split_warns(tmp_path, caplog, name, warns):
+@pytest.mark.parametrize("name", ["val", "stress_test", "southEval", "test1", "latest", "testa"])
+def test_a_client_that_is_named_as_a_split_must_be_accepted(tmp_path, name):
     write_tables(tmp_path, "{site}.csv", ["train"])
     (tmp_path / "north.csv").rename(tmp_path / f"{name}.csv")
-    assert name in csv(tmp_path).client_names
-    assert [f"as clients: {name}.csv" in line for line in caplog.messages] == [True] * warns
+    names = () if name in ("latest", "testa") else ("split_names",)
+    if names:
+        with pytest.raises(ValueError, match=rf"{name}\.csv would be trained on"):
+            csv(tmp_path)
+    with accept(*names):
+        assert name in csv(tmp_path).client_names
+
+
+@pytest.mark.parametrize("pattern", ["{split}{site}.csv", "client{site}{split}.csv"])
+def test_digits_separate_a_split_from_its_site(tmp_path, pattern):
+    for site, (split, size) in product((1, 2), {"train": 8, "test": 3}.items()):
+        rows = "".join(f"{row / 7 + site + size},{row % 2}\n" for row in range(size))
+        (tmp_path / pattern.format(site=site, split=split)).write_text(f"dose,y\n{rows}")
+    data = csv(tmp_path)
+    assert (len(data.client_names), len(data.y_train), len(data.y_test)) == (2, 16, 6)
 
 
 def test_other_splits_replace_the_validation_files(tmp_path, caplog):

@@ -76,7 +76,6 @@ def test_only_training_examples_are_fitted(written):
 @pytest.mark.parametrize(
     ("column", "reason"),
     [
-        ([4, 5, 6, 7, 8, 9], "is a row counter"),
         ([6, 6, 6, 6, 6, 6], "one value"),
         (["a b", "c", "d", "e", "f", "g"], "has a different text in each row"),
     ],
@@ -123,9 +122,11 @@ def test_files_of_a_folder_are_clients_by_column_names(written):
 def test_files_may_differ_in_the_type_of_a_column(written):
     written("a,b,label\nTrue,1,x\nFalse,2,y\n", "folder/one.csv")
     folder = written("a,b,label\n1,two,x\n0.5,3,y\n", "folder/two.csv").parent
-    table = read_table(folder, task="classes")
-    assert table.feature_names == ["a"]
-    assert table.preparation.left_out == {"b": "has a different text in each row"}
+    with pytest.raises(
+        ValueError, match=r"two\.csv: the column b has numbers, and 'two' in line 2"
+    ):
+        read_table(folder, task="classes")
+    assert read_table(folder, task="classes", drop="b").feature_names == ["a"]
 
 
 def test_a_class_that_is_not_known_is_refused(written):
@@ -158,7 +159,7 @@ def test_train_and_test_files_are_no_clients(written):
     written(PATIENTS, "folder/train.csv")
     folder = written(PATIENTS, "folder/test.csv").parent
     with pytest.raises(
-        ValueError, match=r"test\.csv is not a client's name; give the files as path="
+        ValueError, match=r"test\.csv would be trained on; give single files as path="
     ):
         read_table(folder)
 
@@ -190,7 +191,7 @@ def test_records_with_several_rows_are_no_input(written, caplog):
         "ward_id": "listed in drop",
         "patient_id": "is the group column: its rows stay on one side of every split",
     }
-    assert "the column sex has M and m, which seem to be the same value" in caplog.text
+    assert "the column sex: M and m seem to be the same name" in caplog.text
     # Few values are those of a place.
     assert "ward_id=ward 0" in read_table(written(text), target="stay").feature_names
 
@@ -272,9 +273,7 @@ def test_a_folder_of_test_files_has_one_for_each_client(written):
 @pytest.mark.parametrize("classes", [("ja", "Ja", "nein"), ("setosa", "setosa.", "virginica")])
 def test_classes_that_seem_to_be_one_are_named(written, classes):
     rows = "".join(f"{k % 7},{classes[k % 3]}\n" for k in range(30))
-    with pytest.raises(
-        ValueError, match="which seem to be the same value; use one spelling"
-    ) as refused:
+    with pytest.raises(ValueError, match="seem to be the same name; use one spelling") as refused:
         read_table(written("size,label\n" + rows))
     assert classes[0] in str(refused.value) and classes[1] in str(refused.value)
 

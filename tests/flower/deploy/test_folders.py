@@ -127,7 +127,7 @@ def test_settings_of_another_editor(deployment):
         file.write_text(text, encoding=encoding)
         assert load_node_settings(deployment / "nodes/0").node_config["name"] == "Gen\u00e8ve"
     file.write_text(text, encoding="cp1252")
-    with pytest.raises(ValueError, match=r"node\.toml: not UTF-8 text .*; save it as UTF-8"):
+    with pytest.raises(ValueError, match=r"node\.toml, line 14: .* save the file as UTF-8"):
         load_node_settings(deployment / "nodes/0")
 
 

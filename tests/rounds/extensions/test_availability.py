@@ -182,7 +182,7 @@ def test_a_trace_by_hand(tmp_path):
         ("client,start,end\n0,0,1.5\n1,1,3\n", "utf-8-sig"),
         ("Client;End;Start\r\n0;1,5;0\r\n1;3,0;1\r\n", "utf-16"),
         ("0\t0\t1.5\n1\t1\t3\n", "utf-8"),
-        ("client,model,start,end\nTelefon Süd,a,0,1.5\nTelefon Nord,b,1,3\n", "cp1252"),
+        ("client,model,start,end\nTelefon Süd,a,0,1.5\nTelefon Nord,b,1,3\n", "utf-8"),
     ],
 )
 def test_tables_as_people_save_them(text, encoding, tmp_path):

@@ -121,7 +121,7 @@ def word_vectors(folder: Path) -> None:
     arrays(folder / "v.npz", words=words, vectors=np.eye(3, dtype=np.float32))
 
 
-CSV = "a,b,y\n" + "".join(f"{i},{i * i / 7},{i % 3}\n" for i in range(12))
+CSV = "a,b,y\n" + "".join(f"{i % 5},{i * i / 7},{i % 3}\n" for i in range(12))
 PLAY = "".join(f"{name}:\n{'To be or not to be. ' * 3}\n\n" for name in ("ANNA", "BOB") * 3)
 NEWS = "".join(f'{1 + i % 2},"news, of {i}","some words here"\n' for i in range(10))
 SPARSE = "".join(f"{i % 2} 1:0.5 {2 + i}:1\n" for i in range(10))

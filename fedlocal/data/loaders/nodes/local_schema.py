@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import combinations
 from typing import Any
 
 from torch import Tensor
@@ -19,7 +18,7 @@ from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.machines.class_numbering import (
     ClassNumbering,
-    describe_numbering_conflict,
+    check_class_numberings,
     index_class_names,
     is_partial_numbering,
 )
@@ -28,9 +27,7 @@ from fedlocal.data.tables.machines.schema import (
     differ_only_in_column_order,
     digest_column_names,
 )
-from fedlocal.utils.run_warnings import get_logger
-
-log = get_logger(__name__)
+from fedlocal.utils.deviations import refuse_deviation
 
 _SPLIT_DISPLAY_NAMES = ("the training set", "the test set")
 
@@ -109,12 +106,7 @@ def find_class_numberings(
         declared = list_class_numberings({name: dataset})
         is_used = _is_consistent_with_labels(declared, y, num_classes)
         numberings += [one for one in declared if one.is_strict or is_used]
-    numberings = [
-        one._replace(is_short=is_partial_numbering(one.numbers, num_classes)) for one in numberings
-    ]
-    for one, other in combinations(numberings, 2):
-        if conflict := describe_numbering_conflict(one, other):
-            raise ValueError(f"{conflict}; labels are joined by number, so {SHARED_CLASSES_ADVICE}")
+    check_class_numberings(numberings, SHARED_CLASSES_ADVICE)
     return numberings
 
 
@@ -196,7 +188,7 @@ def _to_comparable_column_names(columns: Sequence[Any]) -> list[str]:
 
 
 def _check_matching_columns(train: Sequence[str], test: Sequence[str]) -> None:
-    """Raise ValueError if the test columns are in another order; warn of other differences."""
+    """Raise ValueError if the test set has other columns, or has them in another order."""
     train_digest = digest_column_names(train)
     test_digest = digest_column_names(test)
     difference = (
@@ -206,4 +198,4 @@ def _check_matching_columns(train: Sequence[str], test: Sequence[str]) -> None:
     if differ_only_in_column_order(train_digest, test_digest):
         raise ValueError(f"{difference}; give both the same order, as in test[train.columns]")
     if train and test and train_digest != test_digest:
-        log.warning("%s; the columns are matched by position", difference)
+        refuse_deviation("column_names", f"{difference}; the columns are matched by position")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from fedlocal.data.loaders.text.json_records import JSON_SUFFIXES, read_records
 from fedlocal.data.tables.columns import format_name_list
-from fedlocal.utils.reading import reject_lfs_pointer
+from fedlocal.data.tables.files.packing import WIDE_CHARACTERS, WIDE_CHARACTERS_ADVICE
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -23,16 +23,14 @@ def read_json_corpus(path: Path) -> str | None:
     The field is "text" or "content", or the records' only key. The choice is logged.
 
     Returns:
-        The corpus. None if the file has no JSON suffix, cannot be parsed, or has no text field.
+        The corpus. None if the file has no JSON suffix or no text field.
+
+    Raises:
+        ValueError: A record is damaged.
     """
     if not path.name.lower().endswith(JSON_SUFFIXES):
         return None
-    reject_lfs_pointer(path)
-    try:
-        records = [record for _, record in read_records(path)]
-    except ValueError as error:
-        log.warning("%s", error)
-        return None
+    records = [record for _, record in read_records(path)]
     objects = [record for record in records if isinstance(record, dict)]
     keys = [*dict.fromkeys(key for record in objects for key in record)]
     for key in keys if len(keys) == 1 else _TEXT_KEYS:
@@ -53,7 +51,11 @@ def read_json_corpus(path: Path) -> str | None:
 
 
 def warn_if_not_plain_text(path: Path, content: str | bytes) -> None:
-    """Warn if a file that is read as plain text is JSON, a table or a binary format."""
+    """Warn if a file that is read as plain text is JSON, a table or a binary format.
+
+    Raises:
+        ValueError: Every second character is zero.
+    """
     start = (
         content[:_SAMPLE_LENGTH].encode() if isinstance(content, str) else content[:_SAMPLE_LENGTH]
     )
@@ -64,6 +66,8 @@ def warn_if_not_plain_text(path: Path, content: str | bytes) -> None:
             " chats",
             path,
         )
+    elif isinstance(content, str) and re.match(WIDE_CHARACTERS, start):
+        raise ValueError(f"{path}: {WIDE_CHARACTERS_ADVICE}")
     elif start.startswith(_BINARY_SIGNATURES) or path.name.lower().endswith(_TABLE_SUFFIXES):
         log.warning(
             "%s is a table or a binary file but is read as plain text, with all of its columns and"

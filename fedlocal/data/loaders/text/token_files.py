@@ -101,7 +101,7 @@ def _read_corpus_text(
         max_characters: Number of characters that will be tokenized; None for all.
     """
     if (text := read_json_corpus(path)) is None:
-        text = read_text(path, zeros_are_text=True)
+        text = read_text(path)
         warn_if_not_plain_text(path, text)
     count = min(len(text), max_characters or len(text))
     needed = bytes_per_character * count

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.download import download_with_torchvision, read_idx
+from fedlocal.data.loaders.download import download_with_torchvision, lock_downloads, read_idx
 from fedlocal.data.loaders.merging import merge_test_into_train
 from fedlocal.data.loaders.vision.scaling import Normalize, resolve_mean_std
 from fedlocal.data.pixels import Pixels, standardize_uint8_images
@@ -223,9 +223,10 @@ def _load_idx_arrays(
     root = Path(root).expanduser()
     folder = root / torchvision_class / "raw"
     names = [f"{p}-{kind}-ubyte" for p in prefixes for kind in ("images-idx3", "labels-idx1")]
-    if download and any(_find_idx_file(folder, file) is None for file in names):
-        download_with_torchvision(torchvision_class, root, dataset_name, **(options or {}))
-    arrays = [read_idx(_require_idx_file(folder, file, dataset_name)) for file in names]
+    with lock_downloads(root, download):
+        if download and any(_find_idx_file(folder, file) is None for file in names):
+            download_with_torchvision(torchvision_class, root, dataset_name, **(options or {}))
+        arrays = [read_idx(_require_idx_file(folder, file, dataset_name)) for file in names]
     parts: _TrainTestArrays = []
     for images, labels in zip(arrays[::2], arrays[1::2], strict=True):
         if images.ndim != 3 or labels.ndim != 1:
@@ -361,7 +362,7 @@ def _open_torchvision_dataset(
     from torchvision import datasets
 
     root = Path(root).expanduser()
-    with warnings.catch_warnings():
+    with lock_downloads(root, download), warnings.catch_warnings():
         # The published CIFAR pickles were written by Python 2, and numpy 2.4.0 to 2.4.4 warn about
         # what those store in a dtype. https://github.com/numpy/numpy/pull/31177
         warnings.filterwarnings("ignore", message=r"dtype\(\): align should be passed")

@@ -8,7 +8,8 @@ from typing import Any
 
 from fedlocal.utils.systems import quote_argument
 
-# Missing values in any column, in addition to empty cells: a question mark, and pandas' NA words.
+# Missing values in addition to empty cells: a question mark, and pandas' NA words. `None` is one
+# only as a class or a client.
 MISSING_WORDS = (
     "?",
     "NA",
@@ -31,6 +32,7 @@ MISSING_WORDS = (
     "-1.#QNAN",
 )
 # A missing value where all other cells are numbers; in a column of text these may be categories.
+# Words that may also mean zero, such as none and n.d., are not among them.
 MISSING_NUMBER_WORDS = {
     "-",
     "--",
@@ -40,8 +42,6 @@ MISSING_NUMBER_WORDS = {
     ".",
     "..",
     "null",
-    "none",
-    "nil",
     "missing",
     "unknown",
     "na",
@@ -49,8 +49,7 @@ MISSING_NUMBER_WORDS = {
     "n.a",
     "n. a.",
     "n/a",
-    "n/d",
-    "nd",
+    "<na>",
     "nan",
     "#n/a",
     "#value!",
@@ -61,7 +60,7 @@ MISSING_NUMBER_WORDS = {
 }
 
 # Characters to strip from a cell. Fixed-width exports pad with zero bytes.
-_BLANK = "".join(map(chr, range(33))) + "\x85\xa0\u2007\u202f\u3000\ufeff"
+BLANKS = "".join(map(chr, range(33))) + "\x85\xa0\u2007\u202f\u3000\ufeff"
 # Unicode variants of the space. The lookbehind keeps matching linear in a long run of spaces.
 _SPACES = re.compile("(?:(?<! ) +)?[\xa0\u1680\u2000-\u200a\u202f\u205f\u3000]+ *")
 # float64 represents every integer up to this value exactly.
@@ -211,7 +210,22 @@ def parse_cell(cell: str) -> str | float:
 
 def clean_text(value: Any) -> str:
     """Return a cell as text in NFC, stripped, and with special spaces made ordinary spaces."""
-    return _SPACES.sub(" ", unicodedata.normalize("NFC", str(value)).strip(_BLANK))
+    return _SPACES.sub(" ", unicodedata.normalize("NFC", str(value)).strip(BLANKS))
+
+
+def list_words(cells: list[str], decimal_sign: str) -> list[str]:
+    """Return the cells that are neither missing nor numbers, which may share a unit.
+
+    >>> list_words(["7 kg", "none", "8.5 kg", "-"], ".")
+    ['none']
+    """
+    numeric = [cell for cell in cells if any(map(str.isdecimal, cell))]
+    bare = dict(zip(numeric, _strip_shared_unit(numeric)[0], strict=True))
+    return [
+        cell
+        for cell in cells
+        if not (is_missing(cell) or is_number(bare.get(cell, cell), decimal_sign))
+    ]
 
 
 def _strip_shared_unit(cells: list[str]) -> tuple[list[str], str]:
@@ -248,7 +262,7 @@ def _parse_numbers_or_booleans(cells: list[str], decimal_sign: str | None) -> li
     """
     plain = [cell.translate(_TO_ASCII) for cell in cells]
     present = [*filterfalse(is_missing, plain)]
-    if present and all(map(is_boolean, present)):
+    if (truths := [cell for cell in present if cell != "None"]) and all(map(is_boolean, truths)):
         return [_BOOLEANS.get(cell.lower()) for cell in plain]
     signs = [
         sign for sign in _THOUSANDS_SIGN if all(map(_NUMBER_PATTERNS[sign].fullmatch, present))

@@ -7,7 +7,7 @@ from typing import Any
 
 from fedlocal.data.tables.files.cells import (
     MAX_EXACT_INTEGER,
-    is_number,
+    list_words,
     parse_text_column,
     to_clean_text_column,
 )
@@ -134,17 +134,20 @@ def describe_almost_numeric_columns(
 def _find_stray_text_cells(column: Any, decimal_sign: str) -> Any:
     """Return the cells that keep an almost numeric text column from being read as numbers.
 
-    A column is almost numeric if at least half of its cells are numbers with the separator
-    `decimal_sign`, or if all non-numbers resemble numbers, as `<5` does. For any other column, the
-    returned Series is empty.
+    A column is almost numeric if half of its cells or of its distinct values are numbers, or if all
+    others resemble numbers, as `<5` does. For codes, many of which begin with a letter, and for any
+    other column, the returned Series is empty.
     """
     # Check the first rows first, to skip text columns quickly.
     for sample in ((present := column.dropna()).head(1000), present):
-        words = [cell for cell in sample.unique() if not is_number(cell, decimal_sign)]
-        non_numeric = sample[sample.isin(words)]
-        if 2 * len(non_numeric) > len(sample) and not all(map(_suggest_number_fix, words)):
-            return non_numeric.head(0)
-    return non_numeric
+        distinct = sample.unique().tolist()
+        words = list_words(distinct, decimal_sign)
+        stray = sample[sample.isin(words)]
+        are_codes = sum(word[0].isalpha() for word in words) > max(5, len(distinct) / 10)
+        are_most = 2 * len(stray) > len(sample) and 2 * len(words) > len(distinct)
+        if are_codes or (are_most and not all(map(_suggest_number_fix, words))):
+            return stray.head(0)
+    return stray
 
 
 def _suggest_number_fix(cell: str) -> str:

@@ -1,6 +1,5 @@
 """Read a table file into a data frame with all of its example rows."""
 
-import codecs
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
@@ -17,7 +16,6 @@ from fedlocal.data.tables.files.column_types import (
     convert_to_inferred_dtypes,
     describe_almost_numeric_columns,
 )
-from fedlocal.data.tables.files.encoding import check_cp1252_fallback, read_text_sample
 from fedlocal.data.tables.files.examples import (
     ReadOptions,
     drop_empty_rows,
@@ -32,17 +30,14 @@ from fedlocal.data.tables.files.label_columns import (
 from fedlocal.data.tables.files.layout import TextLayout, detect_table_layout
 from fedlocal.data.tables.files.malformed_rows import find_line_numbers
 from fedlocal.data.tables.files.packing import (
+    PARQUET_MAGIC,
     Source,
     check_size_and_read_magic,
-    open_table_file,
     read_parquet,
+    read_table_source,
 )
 from fedlocal.data.tables.files.parsing import parse_table_body
-from fedlocal.data.tables.files.separator import is_prose
-from fedlocal.utils.reading import FileRefused, wrap_memory_errors
-from fedlocal.utils.run_warnings import get_logger
-
-log = get_logger(__name__)
+from fedlocal.utils.reading import wrap_memory_errors
 
 
 class Sheet(NamedTuple):
@@ -86,14 +81,15 @@ def read_table_file(
     client: str | int | None = None,
     keep: Collection[str | int] = (),
     layout: Mapping[str, Any] | None = None,
+    names: Collection[str] = (),
+    verbatim: bool = False,
 ) -> Sheet:
     """Read a table of text (.csv, .tsv, .txt, .data, .arff; gzipped or not), .xlsx or .parquet.
 
     Args:
         path: The file. Its format is detected from its content, not its name.
         header: Whether the first line names the columns. By default inferred from its cells.
-        encoding: Encoding of text that is neither UTF-8 nor UTF-16, for example "cp1250". By
-            default cp1252 where the letters are those of western languages.
+        encoding: The codec of a text, as for `decode_text`.
         decimal: The decimal sign, "." or ",". By default inferred from the numbers.
         texts: Names or patterns of columns that stay text, whatever their cells mean. Here and
             below, a name without an exact match is matched ignoring case.
@@ -104,6 +100,8 @@ def read_table_file(
         keep: The target or client columns in which None, NA and the like are real names.
         layout: `Sheet.layout` of an earlier read of this file, which replaces guessing. `header`,
             `encoding` and `decimal` take precedence.
+        names: Expected names of columns, in lower case. Any of them marks a line as the header.
+        verbatim: Whether the table holds running text, whose cells all stay as they are written.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
@@ -118,30 +116,14 @@ def read_table_file(
     }
     if options.get("decimal") not in (None, ".", ","):
         raise ValueError(f"decimal is '.' or ',', got {options['decimal']!r}")
-    try:
-        codecs.lookup(options.get("encoding", "utf-8"))
-    except LookupError:
-        raise ValueError(f"there is no encoding {options['encoding']!r}; try 'cp1252'") from None
     path = Path(path)
-    options = options | {"texts": texts, "target": target, "client": client}
+    options |= dict(texts=texts, target=target, client=client, keep=keep)
+    options |= dict(names=names, verbatim=verbatim)
     with wrap_memory_errors(path):
-        if check_size_and_read_magic(path) == b"PAR1":
+        if check_size_and_read_magic(path) == PARQUET_MAGIC:
             return _read_parquet_table(path, options)
-        with open_table_file(path, options.get("sheet")) as source:
-            return _read_delimited_table(source, {**options, **source.fixed_options, "keep": keep})
-
-
-def warn_of_almost_numeric_columns(path: Path, message_by_column: Mapping[str, str]) -> None:
-    """Warn about columns that are read as text because of a few non-numeric cells.
-
-    `message_by_column` maps each such column to a description of those cells.
-    """
-    messages = [
-        f"column {name} is text because of {why}" for name, why in message_by_column.items()
-    ]
-    if messages:
-        more = f"; {len(messages) - 5} more columns are also text" * (len(messages) > 5)
-        log.warning("%s: %s%s", path, "; ".join(messages[:5]), more)
+        source = read_table_source(path, options.get("sheet"), options.get("encoding"))
+        return _parse_delimited_table(source, {**options, **source.fixed_options})
 
 
 def _read_parquet_table(path: Path, options: ReadOptions) -> Sheet:
@@ -154,41 +136,27 @@ def _read_parquet_table(path: Path, options: ReadOptions) -> Sheet:
     }
     line = range(1, len(frame) + 1).__getitem__
     sheet = Sheet(path, frame, "", {}, {}, {"decimal": "."}, line)
+    if options["verbatim"]:
+        return sheet
     sheet = _convert_table_dtypes(sheet, options, text_columns, partial(map, line))
     return sheet._replace(frame=cast_integral_floats(sheet.frame))
 
 
-def _read_delimited_table(source: Source, options: ReadOptions) -> Sheet:
-    """Detect the format of a delimited text file, such as a CSV, and parse it into a table.
-
-    If the file is not valid UTF-8 but plausibly cp1252, it is read again in that encoding.
-    """
-    bom_length, encoding, text = read_text_sample(source.path, source.file, options.get("encoding"))
-    try:
-        try:
-            return _parse_table_with_layout(
-                source, detect_table_layout(source, bom_length, encoding, options), options
-            )
-        except UnicodeDecodeError:
-            check_cp1252_fallback(source.path, source.file, encoding)
-            return _parse_table_with_layout(
-                source, detect_table_layout(source, bom_length, "cp1252", options), options
-            )
-    except FileRefused:
-        if is_prose(text):
-            raise FileRefused(f"{source.path}: not a table but running text") from None
-        raise
-
-
-def _parse_table_with_layout(source: Source, layout: TextLayout, options: ReadOptions) -> Sheet:
-    """Parse a text table of known layout, drop non-data rows, and infer the column types."""
+def _parse_delimited_table(source: Source, options: ReadOptions) -> Sheet:
+    """Detect the layout of a text table, parse it, drop non-data rows, and infer column types."""
+    layout = detect_table_layout(source, options)
     frame, text_positions = _parse_rows(source, layout, options)
     frame, header_names, column_note = match_columns_to_header(source, layout, frame)
+    names = make_unique_names(header_names.get(place, "") for place in frame.columns)
+    kept = frame.columns[[*find_column_positions(names, *options["keep"], patterns=True)]]
     frame, trailing_counts, row_notes = drop_non_data_rows(
-        frame, header_names if layout.names else {}, {**options, **layout.options}
+        source.path,
+        frame,
+        header_names if layout.names else {},
+        {**options, **layout.options, "kept": kept},
     )
     positions = frame.columns.tolist()
-    frame.columns = names = make_unique_names(header_names.get(place, "") for place in positions)
+    frame.columns = names
     name_of = dict(zip(positions, names, strict=True))
     units = {name_of[k]: unit for k, unit in enumerate(layout.units) if unit and k in name_of}
     sheet = Sheet(
@@ -200,12 +168,10 @@ def _parse_table_with_layout(source: Source, layout: TextLayout, options: ReadOp
         {**source.fixed_options, **layout.options, **trailing_counts},
         int,
     )
-    sheet = _convert_table_dtypes(
-        sheet,
-        options,
-        {name_of[k] for k in text_positions},
-        partial(find_line_numbers, source, layout),
-    )
+    if not options["verbatim"]:
+        text_columns = {name_of[k] for k in text_positions}
+        find_lines = partial(find_line_numbers, source, layout)
+        sheet = _convert_table_dtypes(sheet, options, text_columns, find_lines)
     # Signs for missing numbers, such as a dash, are known only now.
     frame = drop_empty_rows(sheet.frame)
     missing_note = format_count_note(
@@ -216,7 +182,7 @@ def _parse_table_with_layout(source: Source, layout: TextLayout, options: ReadOp
             None, [source.note, *layout.notes, column_note, *row_notes, missing_note, sheet.notes]
         )
     )
-    line = partial(_find_row_line_number, source.path, options.get("sheet"), layout, frame.index)
+    line = partial(_find_row_line_number, source.path, source.fixed_options, layout, frame.index)
     return sheet._replace(
         frame=cast_integral_floats(frame.reset_index(drop=True)),
         notes=notes,
@@ -235,6 +201,8 @@ def _parse_rows(source: Source, layout: TextLayout, options: ReadOptions) -> tup
         The frame, and the positions of the class or client columns that must stay text, because
         distinct names such as 01234 and 1234 would become the same number.
     """
+    if options["verbatim"]:
+        return parse_table_body(source, layout, range(layout.width)), []
     names = make_unique_names(
         [""] * layout.has_index_column + (layout.names or [""] * layout.width)
     )
@@ -284,17 +252,17 @@ def _convert_table_dtypes(
 
 
 def _find_row_line_number(
-    path: Path, sheet: str | None, layout: TextLayout, row_positions: Any, row: int
+    path: Path, fixed_options: ReadOptions, layout: TextLayout, row_positions: Any, row: int
 ) -> int:
     """Reopen a table file to find the line number of a data frame row, for an error message.
 
     Args:
         path: The file.
-        sheet: Name of the Excel worksheet; None detects it.
+        fixed_options: Its worksheet or its encoding.
         layout: The file's detected format.
         row_positions: For each row of the frame, its position in the file's body before rows were
             dropped.
         row: Index of the row in the frame.
     """
-    with open_table_file(path, sheet) as source:
-        return find_line_numbers(source, layout, [row_positions[row]])[0]
+    source = read_table_source(path, fixed_options.get("sheet"), fixed_options.get("encoding"))
+    return find_line_numbers(source, layout, [row_positions[row]])[0]

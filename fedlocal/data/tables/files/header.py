@@ -1,6 +1,7 @@
 """Detect the leading rows of a table: titles, column names and units."""
 
 import re
+from collections.abc import Collection
 
 from fedlocal.data.tables.files.cells import is_missing, is_number_in_either_notation
 from fedlocal.data.tables.files.examples import ReadOptions, is_summary_row_label
@@ -29,19 +30,28 @@ def find_header(
     num_titles = sum(row.line <= options.get("above", 0) for row in rows[:-1])
     if "above" not in options and header is not False:
         num_titles = _count_title_rows(rows)
+    if options.get("verbatim"):
+        while num_titles < len(rows) - 1 and rows[num_titles].cells[0].startswith("# "):
+            num_titles += 1
     first, *below = rows[num_titles:]
     if first.cells[0].startswith("#"):
         # numpy.savetxt writes the names as a comment.
         name = first.cells[0].lstrip("# ")
         first = first._replace(cells=[name] * bool(name) + first.cells[1:])
     below = _select_data_rows(first, below)
+    if header is None and _has_expected_name(first, below, options.get("names", ())):
+        header = True
+    elif header is None and options.get("verbatim"):
+        # Texts give no evidence. Without names, they follow the number of their class.
+        header = not (is_number_in_either_notation(first.cells[0]) or is_missing(first.cells[0]))
+        header = header or not any(is_number_in_either_notation(row.cells[0]) for row in rows)
     if header is None and (header := _is_header_row(first, below)) is None:
         doubt = f"cannot tell whether this line is the header or an example ({first})"
         cli_hint = "on the command line dataset.header=true or dataset.header=false"
         raise source.make_line_error(
             first.line, f"{doubt}; set header=True or header=False ({cli_hint})"
         )
-    if num_titles and not header:
+    if num_titles and not (header or options.get("verbatim")):
         cause = f"not a row of the table ({rows[0]}), and no header follows"
         raise source.make_line_error(
             rows[0].line, f"{cause}; delete it, or write the column names below it"
@@ -104,6 +114,15 @@ def _select_data_rows(first_row: Row, rows: list[Row]) -> list[Row]:
             break
         rows = rows[:-1]
     return rows
+
+
+def _has_expected_name(row: Row, rows_below: list[Row], names: Collection[str]) -> bool:
+    """Return whether a row has one of these names. One that recurs below it, as y, is a value."""
+    below = [one.cells for one in rows_below if one.cells != row.cells]
+    return any(
+        cell.lower() in names and cell not in _list_present_cells(below, position)
+        for position, cell in enumerate(row.cells)
+    )
 
 
 def _is_header_row(row: Row, rows_below: list[Row]) -> bool | None:

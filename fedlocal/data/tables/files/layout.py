@@ -1,10 +1,9 @@
 """Determine a text table's layout from the given settings, and guess the rest."""
 
-import codecs
 import io
 import re
 from itertools import islice
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, NamedTuple
 
 from fedlocal.data.tables.files.cells import (
     infer_decimal_sign,
@@ -37,7 +36,6 @@ class TextLayout(NamedTuple):
     """The format of a delimited text file, as given or inferred from a sample of its first lines.
 
     Attributes:
-        encoding: Text encoding.
         separator: Delimiter between cells; a space means any run of white space.
         decimal: Decimal separator; None if no number shows it.
         body_offset: Number of bytes before the first example.
@@ -52,7 +50,6 @@ class TextLayout(NamedTuple):
         notes: Log notes on how the file differs from an ordinary CSV file.
     """
 
-    encoding: str
     separator: str
     decimal: str | None
     body_offset: int
@@ -67,27 +64,27 @@ class TextLayout(NamedTuple):
     notes: list[str]
 
 
-def detect_table_layout(
-    source: Source, bom_length: int, encoding: str, options: ReadOptions
-) -> TextLayout:
+def detect_table_layout(source: Source, options: ReadOptions) -> TextLayout:
     """Infer a text table's separator, header and decimal sign from its first lines.
 
-    Entries of `options` override what would be inferred. `bom_length` is the length in bytes of the
-    file's byte order mark.
+    Entries of `options` override what would be inferred.
 
     Raises:
         ValueError: An empty file, or an ambiguity that the user must resolve.
     """
-    lines, is_whole_file = _read_first_lines(source.file, bom_length, encoding)
+    file = io.BytesIO(source.content)
+    sample = file.readlines(MIN_SAMPLE_BYTES)[:MAX_SAMPLE_LINES]
+    sample += islice(file, max(0, MIN_SAMPLE_LINES - len(sample)))
+    lines = [line.decode() for line in sample]
     _check_max_columns(source, lines)
     # Excel understands such a first line.
     declared = re.fullmatch(r'"?sep=(.)"?\s*', lines[0], re.IGNORECASE) if lines else None
     table_lines = ["\n", *lines[1:]] if declared else lines
     separator = options.get("separator") or (
-        declared[1] if declared else find_separator(table_lines)
+        declared[1] if declared else find_separator(table_lines, not options.get("verbatim"))
     )
     rows = parse_and_strip_rows(table_lines, separator)
-    if not is_whole_file:
+    if sum(map(len, sample)) < len(source.content):
         # The sample may end in the middle of a row.
         rows = rows[:-1]
     rows = [row for row in rows if any(row.cells)]
@@ -101,10 +98,10 @@ def detect_table_layout(
     )
     last = rows[num_titles + units]
     skipped_lines = last.last_line if header else first.line - 1
-    dialect: dict[str, Any] = {"encoding": encoding, "separator": separator, "decimal": decimal}
+    dialect: dict[str, Any] = {"separator": separator, "decimal": decimal}
     return TextLayout(
         **dialect,
-        body_offset=bom_length + len("".join(lines[:skipped_lines]).encode(encoding)),
+        body_offset=sum(map(len, sample[:skipped_lines])),
         skipped_lines=skipped_lines,
         names=first.cells if header else None,
         has_index_column=header and any(examples[0].cells[len(first.cells) :]),
@@ -114,7 +111,6 @@ def detect_table_layout(
         text_positions=_find_text_columns(examples),
         options=dialect | {"above": first.line - 1, "header": header, "units": units},
         notes=[
-            f"encoding {encoding}" * (encoding != "utf-8"),
             f"separated by {SEPARATORS.get(separator, separator)}" * (separator != ","),
             "decimal commas" * (decimal == ","),
             format_count_note(num_titles, "line", "above the header left out"),
@@ -122,22 +118,6 @@ def detect_table_layout(
             "no header" * (not header),
         ],
     )
-
-
-def _read_first_lines(file: BinaryIO, bom_length: int, encoding: str) -> tuple[list[str], bool]:
-    """Read a sample of leading lines; also return whether it covers the whole file."""
-    file.seek(bom_length)
-    sample = b""
-    is_whole_file = False
-    while not is_whole_file and (
-        len(sample) < MIN_SAMPLE_BYTES or max(map(sample.count, b"\r\n")) < MIN_SAMPLE_LINES
-    ):
-        part = file.read(max(MIN_SAMPLE_BYTES, len(sample)))
-        sample = sample + part
-        is_whole_file = not part
-    text = codecs.getincrementaldecoder(encoding)().decode(sample, final=is_whole_file)
-    lines = io.StringIO(text, newline="").readlines()
-    return lines[:MAX_SAMPLE_LINES], is_whole_file and len(lines) <= MAX_SAMPLE_LINES
 
 
 def _check_max_columns(source: Source, lines: list[str]) -> None:

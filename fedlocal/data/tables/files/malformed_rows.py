@@ -2,12 +2,10 @@
 
 import csv
 import io
-import re
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
 from functools import partial
 from itertools import islice
-from typing import Any, TextIO
+from typing import Any, BinaryIO
 
 from fedlocal.data.tables.files.cells import is_number
 from fedlocal.data.tables.files.layout import TextLayout
@@ -19,21 +17,16 @@ _SHORT_ROW_ADVICE = "write a separator for each missing value"
 _TRUNCATION_ADVICE = "if the file is cut off here, copy it again, else "
 
 
-@contextmanager
-def open_table_body(source: Source, layout: TextLayout) -> Iterator[TextIO]:
-    """Open a table file as a text stream that starts at the first data row, below any header."""
-    source.file.seek(layout.body_offset)
-    text = io.TextIOWrapper(source.file, layout.encoding, newline="")
-    try:
-        yield text
-    finally:
-        text.detach()
+def open_table_body(source: Source, layout: TextLayout) -> BinaryIO:
+    """Return a stream of a table's text that starts at the first data row, below any header."""
+    file = io.BytesIO(source.content)
+    file.seek(layout.body_offset)
+    return file
 
 
-def iterate_table_body_bytes(source: Source, layout: TextLayout) -> Iterator[bytes]:
-    """Iterate over a table file's bytes in 1 MiB blocks, starting at the first data row."""
-    source.file.seek(layout.body_offset)
-    return iter(partial(source.file.read, 1 << 20), b"")
+def _parse_body_rows(source: Source, layout: TextLayout, strict: bool = False) -> Iterator[Row]:
+    lines = map(bytes.decode, open_table_body(source, layout))
+    return parse_delimited_rows(lines, layout.separator, strict)
 
 
 def find_line_numbers(source: Source, layout: TextLayout, rows: Collection[int]) -> list[int]:
@@ -41,9 +34,8 @@ def find_line_numbers(source: Source, layout: TextLayout, rows: Collection[int])
 
     `rows` holds 0-based indices among the non-blank rows below the header.
     """
-    with open_table_body(source, layout) as text:
-        starts = (row.line for row in parse_delimited_rows(text, layout.separator) if row.cells)
-        first_lines = [*islice(starts, max(rows, default=-1) + 1)]
+    starts = (row.line for row in _parse_body_rows(source, layout) if row.cells)
+    first_lines = [*islice(starts, max(rows, default=-1) + 1)]
     return [source.to_original_line(layout.skipped_lines + first_lines[row]) for row in rows]
 
 
@@ -51,18 +43,17 @@ def passes_fast_row_width_check(source: Source, layout: TextLayout, num_columns:
     """Return True if a fast count of separators proves that all rows have equally many cells.
 
     The expected number is `num_columns`, or the layout's typical width if that is larger. False is
-    inconclusive: it is also returned for whitespace-separated, UTF-16 and UTF-32 files, which need
-    a row-by-row check.
+    inconclusive: it is also returned for whitespace-separated files.
     """
     import numpy as np
 
-    if layout.separator == " " or layout.encoding.startswith(("utf-16", "utf-32")):
+    if layout.separator == " ":
         return False
     expected = max(num_columns, layout.typical_width) - 1
     pending = 0
     quoted = False
     last_byte = ord("\n")
-    for block in iterate_table_body_bytes(source, layout):
+    for block in iter(partial(open_table_body(source, layout).read, 1 << 20), b""):
         byte_values = np.frombuffer(block, np.uint8)
         outside = True
         if quoted or b'"' in block:
@@ -91,18 +82,17 @@ def check_row_widths(source: Source, layout: TextLayout, width: int) -> None:
 
     typical_width = max(width, layout.typical_width)
     short_row = None
-    with open_table_body(source, layout) as text:
-        rows = parse_delimited_rows(text, layout.separator)
-        for row in rows:
-            if any(row.cells[width:]) or len(row.cells) > layout.width + 1:
-                raise make_error(row, width, "quote cells that hold the separator")
-            if not short_row and len(row.cells) < typical_width and "".join(row.cells).strip():
-                short_row = row
-            if short_row and row.num_filled > 1:
-                is_last = short_row is row and next(rows, None) is None
-                raise make_error(
-                    short_row, typical_width, _TRUNCATION_ADVICE * is_last + _SHORT_ROW_ADVICE
-                )
+    rows = _parse_body_rows(source, layout)
+    for row in rows:
+        if any(row.cells[width:]) or len(row.cells) > layout.width + 1:
+            raise make_error(row, width, "quote cells that hold the separator")
+        if not short_row and len(row.cells) < typical_width and "".join(row.cells).strip():
+            short_row = row
+        if short_row and row.num_filled > 1:
+            is_last = short_row is row and next(rows, None) is None
+            raise make_error(
+                short_row, typical_width, _TRUNCATION_ADVICE * is_last + _SHORT_ROW_ADVICE
+            )
     if short_row and (typical_width == 2 or is_number(short_row.cells[0], layout.decimal or ".")):
         raise make_error(short_row, typical_width, _TRUNCATION_ADVICE + _SHORT_ROW_ADVICE)
 
@@ -115,11 +105,10 @@ def check_not_truncated(source: Source, layout: TextLayout, last_column: Any) ->
     """
     last = last_column.iloc[-1]
     others = last_column.iloc[:-1]
-    if not isinstance(last, str) or any((cells == last).any() for cells in (others[:1000], others)):
+    if b"\n" in source.content[-2:] or not isinstance(last, str) or (others == last).any():
         return
     completions = others[others.str.startswith(last, na=False)]
-    source.file.seek(-2, io.SEEK_END)
-    if len(completions) and not re.search(rb"[\r\n]", source.file.read()):
+    if len(completions):
         line = find_line_numbers(source, layout, [len(others)])[0]
         cause = f"ends in {last!r}, and others in {completions.iloc[0]!r}"
         raise FileRefused(f"{source.path}, line {line}: {cause}; {_TRUNCATION_ADVICE}end the line")
@@ -128,11 +117,9 @@ def check_not_truncated(source: Source, layout: TextLayout, last_column: Any) ->
 def check_quotes(source: Source, layout: TextLayout) -> None:
     """Raise FileRefused if a table has an unmatched quote, which would merge lines into a cell."""
     last = 0
-    with open_table_body(source, layout) as text:
-        try:
-            for row in parse_delimited_rows(text, layout.separator, strict=True):
-                last = row.last_line
-        except csv.Error:
-            raise source.make_line_error(
-                layout.skipped_lines + last + 1, "a quote is missing"
-            ) from None
+    try:
+        for row in _parse_body_rows(source, layout, strict=True):
+            last = row.last_line
+    except csv.Error:
+        cause = 'a quote is missing; within a quoted cell, write each quote as ""'
+        raise source.make_line_error(layout.skipped_lines + last + 1, cause) from None

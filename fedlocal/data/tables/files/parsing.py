@@ -2,7 +2,6 @@
 
 import warnings
 from collections.abc import Collection
-from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
@@ -13,12 +12,13 @@ from fedlocal.data.tables.files.layout import TextLayout
 from fedlocal.data.tables.files.malformed_rows import (
     check_quotes,
     check_row_widths,
-    iterate_table_body_bytes,
     open_table_body,
 )
 from fedlocal.data.tables.files.packing import Source
 from fedlocal.utils.reading import FileRefused
 
+# Among numbers, `None` may mean zero.
+_EMPTY_CELLS = ("", *(word for word in MISSING_WORDS if word != "None"))
 # A decimal sign that no number has. Spreadsheets write semicolons where it is a comma, and there
 # 1.234 may be a whole number.
 _NO_DECIMAL_SIGN = "\x1f"
@@ -39,26 +39,20 @@ def parse_table_body(
     """
     import pandas as pd
 
-    size = 0
-    has_spaces = False
-    has_quotes = False
-    for part in iterate_table_body_bytes(source, layout):
-        size = size + len(part)
-        has_spaces = has_spaces or b" " in part
-        has_quotes = has_quotes or b'"' in part
     is_wide = layout.width > WIDE_TABLE_COLUMNS
-    in_chunks = layout.width <= WIDE_TABLE_COLUMNS or size > MAX_UNCHUNKED_BYTES
+    in_chunks = layout.width <= WIDE_TABLE_COLUMNS or len(source.content) > MAX_UNCHUNKED_BYTES
     # Skipping spaces takes a third more time.
-    options: dict[str, Any] = {"skipinitialspace": has_spaces, "na_values": MISSING_WORDS}
+    options: dict[str, Any] = {
+        "skipinitialspace": source.content.find(b" ", layout.body_offset) >= 0,
+        "na_values": _EMPTY_CELLS,
+        "keep_default_na": False,
+    }
     if is_wide:
         # A prefix on each cell keeps pandas from treating words such as NA as missing.
         options["converters"] = dict.fromkeys(verbatim_positions, "'{}".format)
     elif verbatim_positions:
-        na_values = {place: ("", *MISSING_WORDS) for place in range(layout.width + 1)}
-        options |= {
-            "na_values": na_values | dict.fromkeys(verbatim_positions, ("",)),
-            "keep_default_na": False,
-        }
+        na_values = dict.fromkeys(range(layout.width + 1), _EMPTY_CELLS)
+        options["na_values"] = na_values | dict.fromkeys(verbatim_positions, ("",))
     texts = [
         k
         for k in (*layout.text_positions, *verbatim_positions)
@@ -80,6 +74,7 @@ def parse_table_body(
     for place in verbatim_positions if is_wide else ():
         frame[place] = frame[place].str[1:].mask(frame[place] == "'")
     cells = (column for _, column in frame.select_dtypes(exclude=["number", "bool"]).items())
+    has_quotes = source.content.find(b'"', layout.body_offset) >= 0
     if has_quotes and any(each.astype(str).str.contains("\n", regex=False).any() for each in cells):
         check_quotes(source, layout)
     return frame
@@ -108,19 +103,13 @@ def _read_csv(source: Source, layout: TextLayout, texts: Collection[int], **opti
     """
     import pandas as pd
 
-    source.file.seek(layout.body_offset)
-    if layout.encoding == "utf-8":
-        # pandas decodes UTF-8 faster itself.
-        opened = nullcontext(source.file)
-    else:
-        opened = open_table_body(source, layout)
     try:
-        with opened as content, warnings.catch_warnings():
+        with warnings.catch_warnings():
             # Only warnings say that cells are lost, or of mixed types.
             warnings.simplefilter("error", pd.errors.ParserWarning)
             warnings.simplefilter("error", pd.errors.DtypeWarning)
             frame = pd.read_csv(
-                content,
+                open_table_body(source, layout),
                 sep=r"\s+" if layout.separator == " " else layout.separator,
                 decimal=layout.decimal or (_NO_DECIMAL_SIGN if layout.separator == ";" else "."),
                 header=None,

@@ -1,7 +1,6 @@
 """Detect the delimiter between the cells of a line."""
 
 import csv
-import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
@@ -76,7 +75,7 @@ def find_most_common_cell_count(rows: list[Row]) -> int:
     return Counter(len(row.cells) for row in rows).most_common(1)[0][0]
 
 
-def find_separator(lines: list[str]) -> str:
+def find_separator(lines: list[str], accepts_spaces: bool = True) -> str:
     """Detect a table's column separator: a tab, semicolon, comma, vertical bar or whitespace.
 
     The candidate that gives the most consistent number of cells per line is preferred. Whitespace
@@ -85,6 +84,7 @@ def find_separator(lines: list[str]) -> str:
     lines = lines[:SAMPLE_LINES]
     text = "".join(lines)
     present = [each for each in SEPARATORS if each in text or (each == " " and "\t" in text)]
+    present = [each for each in present if accepts_spaces or each != " "]
     rows = {
         each: parse_and_strip_rows(lines, each) if each in present else [] for each in SEPARATORS
     }
@@ -105,27 +105,6 @@ def find_separator(lines: list[str]) -> str:
             ):
                 return other
     return best if any(regularity[best]) else ","
-
-
-def is_prose(text: str) -> bool:
-    """Return whether a text looks like running prose rather than a table.
-
-    Prose has several words per line and few digits, and no separator splits most of its lines into
-    the same number of cells.
-    """
-    # Lines of a letter often end in a comma.
-    lines = [*filter(None, (line.strip(" ,") for line in re.split(r"[\r\n]+", text)))][
-        :SAMPLE_LINES
-    ]
-    text = "\n".join(lines)
-    return (
-        len(text.split()) >= 3 * len(lines) > 3
-        and 20 * len(re.findall(r"\d", text)) < len(text)
-        and all(
-            _score_table_likeness(parse_and_strip_rows(lines, each))[0] <= 0.5
-            for each in SEPARATORS
-        )
-    )
 
 
 def _count_cells_starting_numeric(rows: list[Row]) -> int:

@@ -1,18 +1,16 @@
 """Check that all machines have the same columns, scaling and order of classes."""
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import combinations
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from fedlocal.data.loaders.names import fold_name
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.inputs import Category, ColumnRule, Number
 from fedlocal.data.tables.machines.class_numbering import (
     ClassNumbering,
-    describe_numbering_conflict,
-    describe_numbering_difference,
+    check_class_numberings,
     index_class_names,
-    normalize_for_comparison,
 )
 from fedlocal.data.tables.machines.schema import (
     Schema,
@@ -22,6 +20,7 @@ from fedlocal.data.tables.machines.schema import (
 )
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.units import resolve_unit
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -50,7 +49,7 @@ def build_data_format_json(
     classes = list(target.classes or ())
     notation = preparation.notation
     scaling = [
-        *map(_get_preprocessing_parameters, columns),
+        *map(list_encoding_parameters, columns),
         preparation.marked,
         sorted(notation.missing),
     ]
@@ -68,7 +67,7 @@ def build_data_format_json(
     )
 
 
-def _get_preprocessing_parameters(column: ColumnRule) -> tuple[Any, ...]:
+def list_encoding_parameters(column: ColumnRule) -> tuple[Any, ...]:
     """Return the preprocessing parameters of a column that must be equal on all machines.
 
     These are the mean and scale of a standardized column, the values of a categorical column, or
@@ -118,8 +117,7 @@ class _MachineDataFormat(NamedTuple):
     @property
     def numbering(self) -> ClassNumbering:
         """The machine's mapping from class names to label indices."""
-        is_strict = bool(self.facts.get("classes"))
-        return ClassNumbering(self.name, self.schema.classes, is_strict, self.schema.is_short)
+        return ClassNumbering(self.name, self.schema.classes)
 
 
 def _parse_machine_data_format(machine_name: str, format_json: str) -> _MachineDataFormat:
@@ -155,7 +153,7 @@ def check_data_formats_match(format_json_by_machine: Mapping[str, str]) -> None:
         resolve_unit(
             name, {machine: column_units.get(name, "") for machine, column_units in units.items()}
         )
-    for check in (_check_same_preprocessing, _check_same_class_indices, _check_same_column_order):
+    for check in (_check_same_preprocessing, _check_same_class_indices, _check_same_columns):
         for earlier in machines[:-1]:
             check(earlier, machines[-1])
 
@@ -171,44 +169,43 @@ def _check_same_preprocessing(one: _MachineDataFormat, other: _MachineDataFormat
 
 def _check_same_class_indices(one: _MachineDataFormat, other: _MachineDataFormat) -> None:
     """Raise ValueError if two machines assign conflicting label indices to their classes."""
-    if not (conflict := describe_numbering_conflict(one.numbering, other.numbering)):
-        return
     if one.schema.is_function or other.schema.is_function:
-        raise ValueError(
-            f"{conflict}; let each site's function label its examples with the same numbers as the"
-            " other machines, and state them in class_to_idx (docs/deploy/site-data.md)"
+        advice = (
+            "let each site's function label its examples with the same numbers as the other"
+            " machines, and state them in class_to_idx (docs/deploy/site-data.md)"
         )
-    raise ValueError(
-        f"{one.name} has the classes {format_name_list(one.schema.classes)}, and {other.name} has"
-        f" {format_name_list(other.schema.classes)}; list all of them in classes.txt, next to a"
-        " file or inside a folder of images, the same on every machine"
-    )
+    else:
+        advice = (
+            "list all classes in classes.txt, next to a file or inside a folder of images, the same"
+            " on every machine"
+        )
+    check_class_numberings([one.numbering, other.numbering], advice)
 
 
-def _check_same_column_order(one: _MachineDataFormat, other: _MachineDataFormat) -> None:
-    """Raise ValueError if two machines have the same columns in different orders."""
-    for kind, first, second in _pair_column_digests(one, other):
-        if not differ_only_in_column_order(first, second):
+def _check_same_columns(one: _MachineDataFormat, other: _MachineDataFormat) -> None:
+    """Raise ValueError if two machines have other columns, or the same ones in another order."""
+    digests = {
+        "input": (one.schema.input_columns, other.schema.input_columns),
+        "target": (one.schema.target_columns, other.schema.target_columns),
+    }
+    for kind, (first, second) in digests.items():
+        if not _are_nonempty_and_different(first, second):
             continue
-        if names := _format_column_lists(one, other):
+        names = _format_column_lists(one, other)
+        if not differ_only_in_column_order(first, second):
+            difference = names or (
+                f"{one.name} and {other.name} have different names for their {kind} columns, which"
+                f" {_DOCTOR_HINT} at each site"
+            )
+            refuse_deviation("column_names", f"{difference}; the columns are matched by position")
+        elif names:
             raise ValueError(f"{names}; `fedlocal-deploy describe` puts them in the same order")
-        raise ValueError(
-            f"{one.name} and {other.name} have the same {kind} columns in different orders; let"
-            f" each site's function select them in one order, as in table[COLUMNS]. {_DOCTOR_HINT}"
-            " a site's columns"
-        )
-
-
-def _pair_column_digests(
-    one: _MachineDataFormat, other: _MachineDataFormat
-) -> Iterator[tuple[str, str, str]]:
-    """Yield two machines' hashes of their column names side by side, for comparison.
-
-    The first item is ("input", hash of `one`, hash of `other`) for the input columns. The second is
-    the same for the "target" columns.
-    """
-    yield "input", one.schema.input_columns, other.schema.input_columns
-    yield "target", one.schema.target_columns, other.schema.target_columns
+        else:
+            raise ValueError(
+                f"{one.name} and {other.name} have the same {kind} columns in different orders; let"
+                f" each site's function select them in one order, as in table[COLUMNS]."
+                f" {_DOCTOR_HINT} a site's columns"
+            )
 
 
 def _format_column_lists(one: _MachineDataFormat, other: _MachineDataFormat) -> str:
@@ -223,7 +220,7 @@ def _are_nonempty_and_different(one: object, other: object) -> bool:
 
 
 def warn_of_data_format_differences(format_json_by_machine: Mapping[str, str]) -> None:
-    """Warn if the machines of a deployment differ in class names, column names or image scaling.
+    """Warn if the machines of a deployment may differ in their classes or image scaling.
 
     These differences may be harmless, so they do not stop the run. `format_json_by_machine` maps
     each machine's name to its JSON summary of columns, classes and preprocessing.
@@ -233,35 +230,9 @@ def warn_of_data_format_differences(format_json_by_machine: Mapping[str, str]) -
         for name, text in format_json_by_machine.items()
         if text
     ]
-    for describe in (_describe_class_difference, _describe_column_difference):
-        for one, other in combinations(machines, 2):
-            if difference := describe(one, other):
-                log.warning("%s", difference)
-                break
     described = [one for one in machines if one.has_schema]
     _warn_of_partial_class_lists(described)
     _warn_of_mixed_image_scaling(described)
-
-
-def _describe_class_difference(one: _MachineDataFormat, other: _MachineDataFormat) -> str:
-    """Return a warning if two machines name or number their classes differently; else ""."""
-    difference = describe_numbering_difference(one.numbering, other.numbering)
-    return (
-        difference
-        and f"{difference}; labels are joined by number, so both must mean the same class"
-    )
-
-
-def _describe_column_difference(one: _MachineDataFormat, other: _MachineDataFormat) -> str:
-    """Return a warning if two machines have different column names; else ""."""
-    for kind, first, second in _pair_column_digests(one, other):
-        if _are_nonempty_and_different(first, second):
-            difference = _format_column_lists(one, other) or (
-                f"{one.name} and {other.name} have different names for their {kind} columns, which"
-                f" {_DOCTOR_HINT} at each site"
-            )
-            return f"{difference}; the columns are matched by position"
-    return ""
 
 
 def _warn_of_partial_class_lists(machines: Sequence[_MachineDataFormat]) -> None:
@@ -273,15 +244,13 @@ def _warn_of_partial_class_lists(machines: Sequence[_MachineDataFormat]) -> None
     """
     for one in (one for one in machines if one.schema.is_short):
         confirmed = {
-            normalize_for_comparison(name)
+            fold_name(name)
             for other in machines
             if not other.schema.is_short
             for name in other.schema.classes
         }
         is_shared = all(other.schema.classes == one.schema.classes for other in machines)
-        if not is_shared and not confirmed.issuperset(
-            map(normalize_for_comparison, one.schema.classes)
-        ):
+        if not is_shared and not confirmed.issuperset(map(fold_name, one.schema.classes)):
             log.warning(
                 "%s numbers only the classes %s, from 0 on, and no other machine confirms these"
                 " numbers; state all classes in the class_to_idx of its function",

@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import Column, column_to_floats, column_to_strings
 from fedlocal.data.tables.differences import estimate_p10_p90
+from fedlocal.data.tables.files.frames import read_table_file
 from fedlocal.data.tables.fitting import MAX_CATEGORIES
-from fedlocal.data.tables.identifiers import MIN_IDENTIFIER_ROWS, UNIQUE_ID_NAME
-from fedlocal.data.tables.machines.first_line import read_with_header_hint
+from fedlocal.data.tables.identifiers import MIN_IDENTIFIER_ROWS, may_name_rows
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.overview import Overview, build_local_overview
 from fedlocal.data.tables.preparation import describe_excluded_columns_and_rows
@@ -93,7 +93,11 @@ def describe_table_with_overview(
         target, None, drop, keep, group, None, Notation.from_settings(missing, units)
     )
     rows = read_rows(
-        path, roles, lambda r: [read_with_header_hint(path, expected, target=r.target, keep=keep)]
+        path,
+        roles,
+        lambda r: [
+            read_table_file(path, encoding="utf-8", names=expected, target=r.target, keep=keep)
+        ],
     )
     frame = rows.frame
     target_column = rows.frame[rows.target]
@@ -153,9 +157,7 @@ def _explain_identification_risk(column: Column) -> str:
     if num_distinct > MAX_CATEGORIES:
         return f"{num_distinct} different texts"
     return (
-        "may identify persons"
-        if PERSON_COLUMN_NAME.fullmatch(name) or UNIQUE_ID_NAME.fullmatch(name)
-        else ""
+        "may identify persons" if PERSON_COLUMN_NAME.fullmatch(name) or may_name_rows(name) else ""
     )
 
 

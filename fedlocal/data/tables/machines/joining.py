@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from fedlocal.data.loaders.names import check_distinct_names
 from fedlocal.data.tables.columns import (
     format_name_list,
     map_case_variants,
@@ -31,9 +32,10 @@ from fedlocal.data.tables.machines.description import (
 )
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import Preparation, list_fitted_statistic_names
-from fedlocal.data.tables.target import Target, check_spelling_variants
+from fedlocal.data.tables.target import Target
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -66,7 +68,7 @@ def build_shared_preprocessing(
     target_name, columns = _group_by_column(descriptions)
     for (one, first), (other, second) in combinations(descriptions.items(), 2):
         if first == second:
-            log.warning("%s and %s are the same; their rows are counted twice", one, other)
+            refuse_deviation("copies", f"{one} and {other} are the same, so their rows count twice")
     left_out = {name: why for each in tables for name, why in each["left_out"].items()}
     left_out |= dict.fromkeys(
         resolve_column_selectors([*columns], drop, "drop"), "listed in --drop"
@@ -178,10 +180,11 @@ def _merge_missing_codes_and_units(
         file: Notation.from_settings(**each["notation"]) for file, each in stats_by_file.items()
     }
     if len({frozenset(each.missing) for each in notations.values()}) > 1:
-        log.warning(
+        refuse_deviation(
+            "missing_codes",
             "the descriptions differ in --missing; every missing-value code is applied on all"
             " machines, and the statistics are wrong if a table has a code that its description"
-            " lacks; describe all tables again with the same --missing"
+            " lacks; describe all tables again with the same --missing",
         )
     units = {}
     for name, parts in stats_by_column.items():
@@ -240,7 +243,7 @@ def _build_target_from_statistics(name: str, stats: Descriptions) -> Target:
             f"the target {name} needs two classes, and the descriptions name"
             f" {format_name_list(classes) or 'none'}; --least 1 also lists classes with few rows"
         )
-    check_spelling_variants(name, sorted(classes))
+    check_distinct_names(sorted(classes), f"the column {name}")
     class_sets = [
         (file, set(part["values"])) for file, part in stats.items() if len(part["values"]) > 1
     ]
@@ -270,7 +273,7 @@ def _derive_column_preprocessing(name: str, stats: Descriptions, num_rows: int) 
     missing = num_rows - sum(part["known"] for part in stats.values())
     if kind == TEXTS:
         texts = sorted(collect_categories(stats))
-        check_spelling_variants(name, texts)
+        check_distinct_names(texts, f"the column {name}")
         num_unlisted = sum(part.get("unnamed", 0) for part in stats.values())
         if not 0 < len(texts) <= MAX_CATEGORIES:
             return f"{len(texts) + num_unlisted} different texts"

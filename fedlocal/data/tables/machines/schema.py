@@ -4,8 +4,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
-
-from fedlocal.data.tables.machines.class_numbering import normalize_for_comparison
+from unicodedata import normalize
 
 _KEY = "schema"
 
@@ -43,7 +42,7 @@ def digest_column_names(names: Sequence[str]) -> str:
         "SET:ORDER", where SET hashes the sorted names and ORDER the names in the given order; ""
         for no names.
     """
-    folded = [*map(normalize_for_comparison, names)]
+    folded = [normalize("NFKC", name).strip().casefold() for name in names]
     names = folded if len({*folded}) == len({*names}) else names
     lists = (sorted(names), names) if names else ()
     return ":".join(sha256(json.dumps(one).encode()).hexdigest()[:8] for one in lists)

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from fedlocal.rounds.clock.arrivals import HEADER, Event, format_events, parse_events
+from fedlocal.rounds.clock.arrivals import HEADER, Event, format_events, read_events
 from fedlocal.utils.atomic import fsync_folder, write_atomically
 from fedlocal.utils.reading import FileRefused, read_text, wrap_parse_errors
 
@@ -40,10 +40,11 @@ class EventFile:
 
 
 def _read_complete_events(path: Path) -> list[Event]:
-    """Read an asynchronous run's event log, ignoring a last line that a crash left incomplete.
+    """Read an asynchronous run's event log, and remove a last line that a crash left incomplete.
 
     The event on such a line has never taken effect.
     """
     with wrap_parse_errors(path, "the order of arrivals", "restore it"):
         text = read_text(path)
-    return parse_events(text.rpartition("\n")[0], path)
+    write_atomically(path, text[: text.rfind("\n") + 1])
+    return read_events(path)

@@ -212,10 +212,7 @@ def test_what_is_not_there_is_named(tmp_path):
         load_local_tensors(write(path, "a,y\n1,0.5\n"), ["cat", "dog"])
 
 
-NAMELESS = (
-    " has no name, like an index that pandas wrote; delete it, or name it in the first line if it"
-    " is an input"
-)
+NAMELESS = " has no name, like an index that pandas wrote; delete it"
 DESCRIBE = (
     "; `fedlocal-deploy describe` or dataset.preparation preprocesses such columns in the same way"
     " on every machine"
@@ -223,15 +220,13 @@ DESCRIBE = (
 REFUSED = [
     (",a,y\n0,1,0\n1,2,1\n", f": the column column 1{NAMELESS}"),
     ("Unnamed: 0,a,y\n7,1,0\n3,2,1\n", f": the column Unnamed: 0{NAMELESS}"),
-    ("ID,a,y\n5,1,0\n6,2,1\n7,2,1\n", ": the column ID is a row counter; delete it, or name it in"
-     " the first line if it is an input"),
+    ("ID,a,y\n5,1,0\n6,2,1\n7,2,1\n", ": the column ID is a row counter; delete it"),
     ("a,Y,label\n1,2,0\n", ": has the columns Y and label; rename the one that is an input"),
     ("a,y\n1,0\n2,1,9\n", ", line 3: 3 cells, and 2 in other lines; quote cells that hold the"
      " separator"),
     ("a,y\n1,cat\n2,NA\n", ": example 2 has no y, the target; an empty cell, NA and None are"
      " missing values"),
-    ("a,y\n1,Cat\n2,cat\n", ": the classes Cat and cat differ in upper and lower case only; use "
-     "one spelling for each class"),
+    ("a,y\n1,Cat\n2,cat\n", ": classes: Cat and cat seem to be the same name"),
     ("a,b,y\n1,2,0\n2,,1\n", f": the column b has no value in example 2{DESCRIBE}"),
     ("a,b,y\n1,m,0\n2,f,1\n", f": the column b has 'm', which is not a number{DESCRIBE}"),
     ("a,t,y\n1,1506816000,0\n2,1506816001,1\n",
@@ -244,23 +239,18 @@ def test_csv_that_would_be_guessed_at(tmp_path, text, reason):
     path = write(tmp_path / "a.csv", text)
     with pytest.raises(ValueError) as error:
         load_local_tensors(path)
-    assert str(error.value) == f"{path}{reason}"
+    assert str(error.value).startswith(f"{path}{reason}")
 
 
 def test_csv_columns_that_only_look_like_an_index(tmp_path):
-    x, _ = load_local_tensors(write(tmp_path / "a.csv", "id,a,y\n3,1,0\n9,2,1\n"))
-    assert x.tolist() == [[3, 1], [9, 2]]
     x, _ = load_local_tensors(write(tmp_path / "a.csv", "hour,a,y\n0,1,0\n1,2,1\n"))
     assert x.tolist() == [[0, 1], [1, 2]]
 
 
-def test_columns_that_may_name_the_rows_are_named(tmp_path, caplog):
-    path = write(tmp_path / "a.csv", "id,Nr,a,y\n133,1,5.5,1\n273,2,6,0\n175,3,7,1\n")
-    assert load_local_tensors(path)[0].tolist() == [[133, 1, 5.5], [273, 2, 6], [175, 3, 7]]
-    assert caplog.messages == [
-        f"{path}: a model may memorize the examples from id (has a different value in each"
-        " row), Nr (is a row counter); `fedlocal-deploy describe` leaves such columns out"
-    ]
+def test_a_column_that_names_the_rows_is_refused(tmp_path):
+    path = write(tmp_path / "a.csv", "id,a,y\n133,5.5,1\n273,6,0\n175,7,1\n")
+    with pytest.raises(ValueError, match="id has a different value in each row; delete it, or"):
+        load_local_tensors(path)
 
 
 @pytest.mark.extended
@@ -297,9 +287,9 @@ def test_csv_says_which_column_it_took(tmp_path, caplog):
         f"{path}: the target is b; to set the target explicitly, name its column label"
     ]
     path = write(tmp_path / "a.csv", "X,Y,area\n1,0,2.5\n")
-    assert load_local_tensors(path)[1].tolist() == [0]
+    assert load_local_tensors(path)[1].tolist() == [[2.5]]
     assert caplog.messages[1:] == [
-        f"{path}: the target is Y; to set the target explicitly, name its column label"
+        f"{path}: the target is area; to set the target explicitly, name its column label"
     ]
 
 

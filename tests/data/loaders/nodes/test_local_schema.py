@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from fedlocal import accept
 from fedlocal.data import on_nodes
 from fedlocal.data.tables.machines.agreement import (
     build_data_format_json,
@@ -52,7 +53,9 @@ def compare(tmp_path, caplog):
     ],
 )
 def test_swapped_classes_are_refused(compare, swapped):
-    with pytest.raises(ValueError, match="'a' has the number 0 in site 0, but 1 in site 2; let"):
+    with pytest.raises(
+        ValueError, match=r"(?i)class 0 is 'a' in site 0, but 'b' in site 2; labels"
+    ):
         compare(AB, "labeled()", swapped)
 
 
@@ -85,15 +88,13 @@ def test_a_site_may_not_count_its_classes_by_itself(compare, one, other):
         compare(*(f"labeled(classes={[*names]})" for names in (one, other)), classes=3)
 
 
-def test_translated_classes_get_a_warning(compare):
-    assert "class 1 is 'b' in site 0, but 'x' in site 1" in compare(AB, "labeled(classes=[*'ax'])")
-
-
-def test_shifted_digits_are_refused_only_if_classes_are_missing(compare):
-    results = "labeled(classes=['0', '1'])", "labeled(classes=['1', '2'])"
-    assert "class 0 is '0' in site 0, but '1' in site 1" in compare(*results)
-    with pytest.raises(ValueError, match="class 0 is '0' in site 0"):
-        compare(*results, classes=3)
+@pytest.mark.parametrize(("first", "second"), [("ab", "ax"), ("01", "12")])
+def test_other_names_of_classes_are_refused_unless_accepted(compare, first, second):
+    results = [f"labeled(classes={[*names]})" for names in (first, second)]
+    with pytest.raises(ValueError, match=r"in site 0, but '.' in site 1"):
+        compare(*results)
+    with accept("class_lists"):
+        assert "labels are joined by number" in compare(*results)
 
 
 def test_an_unconfirmed_short_list_gets_a_warning(compare):
@@ -110,8 +111,8 @@ def test_an_image_folder_that_lacks_a_class_is_refused(compare):
 @pytest.mark.parametrize(
     ("result", "reason"),
     [
-        (f"{AB}, {BA}", "number 0 in the training set, but 1 in the test set"),
-        (f"ConcatDataset([{AB}, {BA}])", "but 1 in part 1 of the training set"),
+        (f"{AB}, {BA}", "'a' in the train set of dataset load, but 'b' in the test set"),
+        (f"ConcatDataset([{AB}, {BA}])", "but 'b' in part 1 of the train set"),
         ("frame('abc'), frame('acb')", "the test set has a, c, b; give both the same order"),
         ("*frame('abc'), *frame('acb')", "the test set has a, c, b; give both the same order"),
         (ABC, "does not number dataset.num_classes=2 classes"),
@@ -134,7 +135,7 @@ def test_a_site_checks_its_own_sets(compare, result, reason):
 )
 def test_permuted_columns_are_refused(compare, permuted):
     with pytest.raises(ValueError, match="site 0 and site 2 have the same input columns in diff"):
-        compare("frame('abc')", "frame('xyz')", permuted)
+        compare("frame('abc')", "labeled()", permuted)
 
 
 @pytest.mark.slow
@@ -151,10 +152,16 @@ def test_permuted_targets_are_refused(compare):
         compare(*results, classes=None, structured=True)
 
 
-def test_other_columns_get_a_warning(compare):
+def test_other_columns_are_refused_unless_accepted(compare):
     assert compare("frame('abc')", "frame('ABC')", "frame(range(3))", "labeled()") == ""
-    assert "different names for their input columns" in compare("frame('abc')", "frame('abx')")
-    assert "has a, b, x; the columns are matched" in compare("frame('abc'), frame('abx')")
+    for results, said in (
+        (["frame('abc')", "frame('abx')"], "different names for their input columns"),
+        (["frame('abc'), frame('abx')"], "has a, b, x; the columns are matched"),
+    ):
+        with pytest.raises(ValueError, match=said):
+            compare(*results)
+        with accept("column_names"):
+            assert said in compare(*results)
 
 
 @pytest.mark.parametrize("entry", [[], {}, vars(Schema(classes={"a": []}))])

@@ -132,7 +132,7 @@ def test_not_text(tmp_path):
     ):
         tiny_shakespeare(tmp_path / "none")
     (tmp_path / "b").write_bytes(b"abc\xff")
-    with pytest.raises(ValueError, match=r"b: not UTF-8 text \(invalid start byte at byte 3\)"):
+    with pytest.raises(ValueError, match="b, line 1: not text in utf-8"):
         text(tmp_path / "b")
 
 

@@ -46,7 +46,6 @@ def test_records_without_a_text_are_counted(caplog):
     [
         ("a.txt", LINES, "a.txt is JSON but is read as plain text"),
         ("a.jsonl", '{"prompt": "a", "answer": "b"}', "dataset=instructions reads chats"),
-        ("a.jsonl", LINES + '{"text": "cut', "a.jsonl, line 3"),
         ("a.csv", "id,text\n1,ab\n", "a.csv is a table"),
     ],
 )
@@ -72,3 +71,8 @@ def test_the_character_dataset_warns_of_json(caplog):
     Path("a.jsonl").write_text(LINES * 3)
     text("a.jsonl", 4, speakers=False)
     assert "a.jsonl is JSON but is read as plain text" in caplog.text
+
+
+def test_a_damaged_record_is_refused():
+    with pytest.raises(ValueError, match=r"a\.jsonl, line 3: .* not valid JSON"):
+        trained_on("a.jsonl", LINES + '{"text": "cut')

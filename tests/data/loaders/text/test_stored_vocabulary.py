@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from fedlocal.config.initial_vocabulary import warn_of_vocabulary_mismatch
+from fedlocal.config.initial_vocabulary import check_vocabulary
 from fedlocal.data import text, text_csv, tokens
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
@@ -28,7 +28,7 @@ def store(dataset):
 
 def differences(dataset, caplog):
     caplog.clear()
-    warn_of_vocabulary_mismatch(WEIGHTS, dataset)
+    check_vocabulary(WEIGHTS, dataset, is_stated=True)
     return caplog.messages
 
 

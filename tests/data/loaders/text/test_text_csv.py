@@ -45,7 +45,7 @@ def test_header_gzip_and_blank_lines(tmp_path, header):
     path = tmp_path / "news.csv.gz"
     path.write_bytes(gzip.compress((header + NEWS.replace("\n", "\r\n\r\n")).encode()))
     expected = text_csv(write(tmp_path / "news.csv", NEWS), test_fraction=0)
-    assert torch.equal(text_csv(path, test_fraction=0).x_train, expected.x_train)
+    assert torch.equal(text_csv(path, test_fraction=0, text="*").x_train, expected.x_train)
 
 
 def test_the_vocabulary_is_that_of_the_training_part(tmp_path):
@@ -91,7 +91,7 @@ def test_other_separators(tmp_path, separator, header):
     expected = text_csv(write(tmp_path / "a.csv", NEWS), test_fraction=0)
     rows = (header + NEWS).replace('","', f'"{separator}"').replace("Class,", f"Class{separator}")
     data = text_csv(
-        write(tmp_path / "b.csv", rows.replace("e,D", f"e{separator}D")), test_fraction=0
+        write(tmp_path / "b.csv", rows.replace("e,D", f"e{separator}D")), test_fraction=0, text="*"
     )
     assert torch.equal(data.x_train, expected.x_train)
     assert torch.equal(data.y_train, expected.y_train)
@@ -120,12 +120,12 @@ def test_columns_with_names(tmp_path, caplog, content, classes):
 
 def test_a_class_column_of_any_name(tmp_path):
     path = write(tmp_path / "a.csv", "id,text,author\n1,a,Ann\n2,b,Ben\n3,a,Ben\n")
-    with pytest.raises(ValueError, match="target to the name of the class column in the header"):
-        text_csv(path, min_count=1)
+    with pytest.raises(ValueError, match="target to the name of the class column"):
+        text_csv(path, min_count=1, text="text")
     data = text_csv(path, min_count=1, test_fraction=0, target="author", length=1)
     assert (data.y_train.tolist(), data.x_train.tolist()) == ([0, 1, 1], [[2], [3], [2]])
-    with pytest.raises(ValueError, match="the first line does not name a column Author"):
-        text_csv(path, target="Author")
+    with pytest.raises(ValueError, match="writer: no such column"):
+        text_csv(path, target="writer")
 
 
 def test_the_classes_of_both_files(tmp_path):
@@ -204,19 +204,18 @@ def test_bad_word_vectors(tmp_path, arrays, message):
 @pytest.mark.parametrize(
     ("content", "options", "message"),
     [
-        ("", {}, "no examples in the file"),
-        ("class,text\n", {}, "no examples in the file"),
-        ("1,a\n\n2,a,b\n", {}, "line 3: 3 columns, and 2 in the first row; a class and at least"),
+        ("", {}, "holds no table"),
+        ("class,text\n", {}, "no examples below"),
+        ("1,a\n\n2,a,b\n", {}, "line 3: 3 cells, and 2 in other lines"),
         (
             "id,text\n1,a a\n2,a\n3,a\n",
             {},
             "each of the 3 texts has a different class; the first column must be the class",
         ),
-        ("1\n", {}, "line 1: 1 columns, and 1 in the first row; a class and at least one text"),
+        ("1\n", {}, "has no column of text"),
         ("1,a\nx,b\n", {}, "line 2: the class is 'x'; it must be a whole number from 1 on"),
         ("1,a\n0,b\n", {}, r"the class is '0'; .* from 1 on \(dataset.first_class\)"),
-        ('1,"a\n2,b\n', {}, "line 1: unexpected end of data; put a text that contains a quote in"),
-        ('1,"a"b\n', {}, "line 1: ',' expected after '\"'"),
+        ('1,"a\n2,b\n', {}, "line 1: a quote is missing"),
         ("1,a b\n2,c d\n", {}, r"no word occurs 2 times; lower dataset.min_count"),
         ("1,a a\n1,a a\n", {}, "dataset text_csv: 1 class; at least 2 needed"),
         ("1,a\n2,a\n", {"length": 0}, "length, min_count and max_words must be at least 1, got 0,"),

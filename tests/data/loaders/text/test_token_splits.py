@@ -116,11 +116,9 @@ def test_other_text_datasets_name_the_splits_that_they_do_not_read(caplog):
         )
     text("ptb.train.txt", 2, speakers=False)
     assert "not used: ptb.dev.txt, ptb.test.txt; dataset=tokens reads" in caplog.text
-    text_csv(".")
+    text_csv(".", text="text")
     assert "not used: dev.csv; only" in caplog.text
-    assert "columns of numbers are not read: client_id" in caplog.text
-    assert "split is read as part of the text" in caplog.text
-    text_csv("train.csv")
+    text_csv("train.csv", text="text")
     assert "not used: dev.csv, test.csv" in caplog.text
 
 

@@ -197,12 +197,8 @@ def test_pictures_in_deeper_folders_are_the_classes_too(folder):
 @pytest.mark.parametrize("load", [imagefolder, load_local_tensors])
 def test_ambiguous_folders(folder, load):
     save(folder / "Bee/0.png", Image.new("RGB", (4, 4)))
-    with pytest.raises(ValueError) as error:
+    with pytest.raises(ValueError, match="Bee and bee seem to be the same name"):
         load(folder)
-    assert str(error.value) == (
-        f"{folder}: the classes Bee and bee differ in upper and lower case only; use one spelling"
-        " for each class"
-    )
     (folder / "Bee").rename(folder / "cat")
     file = save(folder / "0.png", Image.new("RGB", (4, 4)))
     with pytest.raises(ValueError) as error:

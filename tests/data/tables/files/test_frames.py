@@ -36,8 +36,7 @@ def check(frame: pd.DataFrame, columns: dict[str, list[Any]], read_as: str | Non
         (PLAIN.replace("\n", "\r"), ""),
         (PLAIN.encode("utf-8-sig"), ""),
         (PLAIN.encode("utf-16"), "encoding utf-16-le"),
-        (PLAIN.encode("utf-16-be"), "encoding utf-16-be"),
-        (PLAIN.encode("cp1252"), "encoding cp1252"),
+        (f"\ufeff{PLAIN}".encode("utf-16-be"), "encoding utf-16-be"),
         (gzip.compress(PLAIN.encode(), mtime=0), ""),
         (PLAIN.replace("è", "e\u0300"), ""),
         (PLAIN.replace(",", " , "), ""),
@@ -134,29 +133,16 @@ def test_a_doubtful_first_line_is_a_question(tmp_path):
 def test_another_encoding_is_not_taken_for_that_of_western_europe(tmp_path, encoding, words):
     for word in words.split():
         path = written(tmp_path, f"age,town\n1,{word}\n2,Bern\n".encode(encoding))
-        with pytest.raises(ValueError, match="line 2: not utf-8"):
+        with pytest.raises(ValueError, match="line 2: not text in utf-8"):
             read_frame(path)
         assert read_frame(path, encoding=encoding)["town"][0] == word
 
 
-def test_the_word_in_question_is_shown_as_each_likely_encoding_reads_it(tmp_path):
-    text = f"age,note,sex\n5,{'plain ' * 20},männlich\n"
-    with pytest.raises(ValueError, match=r"mŠnnlich with .*cp1252.*männlich with .*mac_roman"):
-        read_frame(written(tmp_path, text.encode("mac_roman")))
-    with pytest.raises(ValueError, match=r"t\.csv: not utf-16"):
-        read_frame(written(tmp_path, "age,sex\n5,m\n6,w\n7,w"), encoding="utf-16")
-    # The first such word reads well in cp1252, and the second one does not.
-    with pytest.raises(ValueError, match=r"line 3: .*Dvořák with encoding='cp1250'"):
-        read_frame(written(tmp_path, "age,name\n5,Novák\n6,Dvořák\n".encode("cp1250")))
-
-
-LETTER = """Sehr geehrte Frau Müller,
-
-vielen Dank für Ihr Schreiben. Anbei die Daten, die Sie wollten, mit allen Angaben.
-
-Mit freundlichen Grüßen
-Hans Meier
-"""
+def test_a_last_row_that_may_be_a_summary_is_refused_unless_kept(tmp_path):
+    path = written(tmp_path, "company,pay,ill\nShell,1500,1\nEni,2500,0\nTotal,1700,0\n")
+    with pytest.raises(ValueError, match=r"'Total', and may be a summary; .*dataset.keep=\[1\]"):
+        read_frame(path)
+    assert len(read_frame(path, keep=[1])) == len(read_frame(path, keep=["company"])) == 3
 
 
 @pytest.mark.parametrize(
@@ -164,10 +150,7 @@ Hans Meier
     [
         ("<!DOCTYPE html>\n<html><body>Sign in, please</body></html>", "a web page"),
         ('[{"age": 5, "ill": 1},\n {"age": 7, "ill": 0}]', "JSON"),
-        (LETTER, "running text"),
-        (LETTER.encode("mac_roman"), "running text"),
-        ("Dear Bob,\nthe data are attached.\nPlease write to me.\nYours, Ann\n", "running text"),
-        (np.random.default_rng(0).bytes(5000), "binary data"),
+        (bytes(range(128)) * 40, "binary data"),
         (b"$FL2@(#) SPSS DATA FILE" + bytes(200), "an SPSS file"),
     ],
 )
@@ -207,13 +190,12 @@ def test_row_names_of_r(tmp_path):
         ("not done", "if it means a missing value, set 'dataset.missing=[\"not done\"]'"),
     ],
 )
-def test_the_cells_that_make_text_of_numbers_are_named(tmp_path, caplog, odd, advice):
+def test_the_cells_that_make_text_of_numbers_are_named(tmp_path, odd, advice):
     rows = "".join(f"{row},{row}\n" for row in range(2000))
     path = written(tmp_path, f"age,dose\n\n{rows}50,{odd}\n5,{odd}\n")
-    assert read_frame(path)["dose"].iloc[-1] == odd
-    assert caplog.messages == [
-        f"{path}: column dose is text because of '{odd}' in line 2003 and 1 more ({advice})"
-    ]
+    frame = read_frame(path)
+    assert frame["dose"].iloc[-1] == odd
+    assert frame.attrs["non_numeric"] == {"dose": f"'{odd}' in line 2003 and 1 more ({advice})"}
 
 
 def test_excel(tmp_path):
@@ -249,12 +231,12 @@ def test_arff(tmp_path):
         read_frame(path)
 
 
-def test_two_numbers_in_a_cell_and_values_below_a_limit_are_explained(tmp_path, caplog):
+def test_two_numbers_in_a_cell_and_values_below_a_limit_are_explained(tmp_path):
     rows = "".join(f"{k},12{k % 10}/8{k % 10},0.5\n" for k in range(20))
     frame = read_frame(written(tmp_path, "age,pressure,lead\n" + rows + "50,120/80,<0.01\n"))
     assert frame.pressure.iloc[-1] == "120/80"
-    assert "pressure is text because of '120/80' in line 2 and 20 more (write two" in caplog.text
-    assert "lead is text because of '<0.01' in line 22 (write a number" in caplog.text
+    assert "'120/80' in line 2 and 20 more (write two" in frame.attrs["non_numeric"]["pressure"]
+    assert "'<0.01' in line 22 (write a number" in frame.attrs["non_numeric"]["lead"]
 
 
 def test_spaces_that_look_alike_are_one(tmp_path):
@@ -285,12 +267,12 @@ def test_excel_with_notes_on_the_first_sheet(tmp_path):
         ("id;pay;ill\n1;1,5;1\n2;2,5;0\nSumme;4,0;1\nMittelwert;2,0;0,5\n", 2, "Mittelwert"),
         ("id,pay,ill\n1,1500,1\n2,2500,0\nTotal,4000,\n,,\nSource: Ann,,\n", 2, "Total"),
         ("town,pay,ill\nBern,1,1\nGenf,2,0\nSumme,3,\nMittelwert,1.5,\n", 2, "Summe"),
-        # A town may have this name, and an effect may be total.
-        ("town,pay,ill\nBern,1500,1\nGenf,2500,0\nTotal,4000,1\n", 3, ""),
+        ("town,pay,ill\nBern,1500,1\nGenf,2500,0\nTotal,4000,1\n", 2, "Total"),
+        ("pay,town,ill\n1500,Bern,1\n2500,Genf,0\n2000,Mean,0.5\n", 2, "2000"),
+        # An effect may be total.
         ("effect,pay,ill\ntotal,1500,1\nnone,2500,0\ntotal,4000,\n", 3, ""),
         ("kind,pay,ill\nmean,1500,1\nmean,2500,0\nmean,4000,1\n", 3, ""),
         ("kind,pay,ill\nmean,1500,1\nmean,2500,0\nsum,4000,\n", 3, ""),
-        ("effect,pay,ill\nlittle,1500,1\nnone,2500,\ntotal,4000,\n", 3, ""),
     ],
 )
 def test_a_last_row_of_totals(tmp_path, text, rows, read_as):
@@ -324,8 +306,8 @@ def test_names_are_unique_and_clean(tmp_path):
         ("land,2018,2019\na,1,2\nb,3,4\n", "header=True"),
         ("age,dose\n54,5,8\n61,7,1\n", "line 2: 3 cells, and 2"),
         ("age;people\n1;1.234\n2;5.678\n", "1.234.*decimal="),
-        ("age,town\n1,Bern\n2,Łódź\n".encode("cp1250"), "line 3: not utf-8.*dataset.encoding="),
-        ("age,town\n1,Genève\n2,".encode() + "Genève\n".encode("cp1252"), "line 3: not utf-8"),
+        ("age,town\n1,Bern\n2,Łódź\n".encode("cp1250"), "line 3: not text.*dataset.encoding="),
+        ("age,town\n1,Genève\n2,".encode() + "Genève\n".encode("cp1252"), "line 3: not text"),
         ("age;people\n1;1,234\n2;5,678\n", "column people.*decimal="),
         (gzip.compress(PLAIN.encode(), mtime=0)[:-20], "gzip"),
     ],

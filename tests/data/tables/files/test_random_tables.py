@@ -82,7 +82,8 @@ def test_habits(tmp_path, signs):
         path = tmp_path / f"{seed}.CSV"
         write(path, frame, rng, signs, encoding, header)
         # Without a header nothing may say it but the argument.
-        read = read_frame(path) if header else read_frame(path, header=False)
+        stated = "cp1252" if encoding == "cp1252" else None
+        read = read_frame(path, header=None if header else False, encoding=stated)
         if not header:
             frame.columns = [f"column {place}" for place in range(1, frame.shape[1] + 1)]
         pd.testing.assert_frame_equal(read, frame, obj=f"seed {seed}, {read.attrs['read_as']}")

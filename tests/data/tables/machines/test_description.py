@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 import torch
 
+from fedlocal import accept
 from fedlocal.data import read_table
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.loaders.nodes.on_nodes import on_nodes
@@ -148,12 +149,12 @@ def test_columns_that_differ_are_named(tmp_path, other, reason):
 @pytest.mark.parametrize(
     ("column", "other", "reason"),
     [
-        ("y", ["Ill", "Well"], "the column y has Ill and ill, which seem to be the same value"),
+        ("y", ["Ill", "Well"], "the column y: Ill and ill seem to be the same name"),
         ("y", ["0", "1"], "b: the target y has 0, 1, and ill, well in a"),
         (
             "city",
             ["bern", "chur"],
-            "the column city has Bern and bern, which seem to be the same value",
+            "the column city: Bern and bern seem to be the same name",
         ),
     ],
 )
@@ -170,12 +171,12 @@ def test_one_thing_with_two_spellings_is_refused(tmp_path, column, other, reason
 def test_one_value_here_and_another_there(tmp_path):
     parts = [
         told(tmp_path, "a", sex=["f"], dose=[0.1], site=["x"], y=[0]),
-        told(tmp_path, "b", sex=["m"], dose=[0.3], site=["x"], y=[1, 2, 10]),
+        told(tmp_path, "b", sex=["m"], dose=[0.3], site=["x"], y=[8, 9, 10]),
     ]
     joined = build_shared_preprocessing(parts[0] | parts[1])
     assert joined.feature_names == ["sex=f", "sex=m", "dose"]
     assert (joined.columns[1].mean, joined.columns[1].scale) == pytest.approx((0.2, 0.1))
-    assert joined.target.classes == ("0", "1", "2", "10")
+    assert joined.target.classes == ("0", "8", "9", "10")
     assert joined.left_out == {"site": "one value"}
 
 
@@ -242,18 +243,16 @@ def test_machines_that_read_their_data_differently(tmp_path, hospitals, caplog):
     others = read_as(here, "age,weight,y\n1,2,emu\n2,3,dog\n")
     for other, reason in {
         turned: "a has the columns age, weight, and b has weight, age; `fedlocal-deploy describe`",
-        others: "a has the classes cat, dog, and b has dog, emu; list all of them in classes.txt",
+        others: "class 0 is 'cat' in a, but 'dog' in b; .* list all classes in classes.txt",
         shared: (
             "a and b preprocess their tables with different statistics; each needs the same columns"
         ),
     }.items():
         with pytest.raises(ValueError, match=reason):
             check_data_formats_match({"a": named, "b": other})
-    # Sites may have their own names for the same columns.
     renamed = {"a": plain, "b": read_as(here, "Alter,Gewicht,y\n1,2,0\n2,3,1\n")}
-    check_data_formats_match(renamed)
-    warn_of_data_format_differences(renamed)
-    assert "the columns are matched by position" in caplog.text
+    with pytest.raises(ValueError, match="the columns are matched by position"):
+        check_data_formats_match(renamed)
 
 
 def test_with_groups_few_patients_are_not_named_by_their_many_rows(saved):
@@ -270,9 +269,9 @@ def test_what_one_machine_says_holds_in_any_letter_case(saved, tmp_path):
     b = pd.DataFrame({"CHOL": [200, 240] * 4 + [0, 0], "SIZE": ["4 lb", "8 lb"] * 5, "Y": a.y})
     first, other = saved(a, "a.csv"), saved(b, "b.csv")
     told = describe_table(other, missing=["chol:0"], units=["size: 1 lb = 0.5 kg"])
-    (tmp_path / "columns.json").write_text(
-        build_shared_preprocessing({"a": describe_table(first), "b": told}).to_json()
-    )
+    with accept("missing_codes"):
+        shared = build_shared_preprocessing({"a": describe_table(first), "b": told})
+    (tmp_path / "columns.json").write_text(shared.to_json())
     assert read_local_dataset(other).x_train[-3:].tolist() == [[1, 1], [0, -1], [0, 1]]
     saved(b.assign(SIZE=[*b.SIZE[:-1], "lost"]), "b.csv")
     with pytest.raises(
@@ -284,9 +283,10 @@ def test_what_one_machine_says_holds_in_any_letter_case(saved, tmp_path):
 def test_a_rare_class_and_a_doubled_description_are_named(saved, caplog):
     table = pd.DataFrame({"x": np.arange(22) % 7, "y": ["a", "b"] * 10 + ["c"] * 2})
     told = describe_table(saved(table))
-    build_shared_preprocessing({"one": told, "two": told})
+    with pytest.raises(ValueError, match="one and two are the same"):
+        build_shared_preprocessing({"one": told, "two": told})
+    build_shared_preprocessing({"one": told})
     assert "one has a class with too few rows" in caplog.text
-    assert "one and two are the same" in caplog.text
 
 
 def test_a_description_of_format_3_is_joined_like_a_new_one(saved, tmp_path):

@@ -4,6 +4,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from fedlocal import accept
 from fedlocal.data.tables.machines.description import describe_disclosed_statistics
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from tests.support.data.descriptions import describe_table
@@ -61,7 +62,9 @@ def test_the_merge_counts_the_common_value(tell, caplog):
 
 
 def test_an_input_that_all_withhold_is_left_out(tell, caplog):
-    assert "dose" in build_shared_preprocessing({"a": tell(0, [87.5]), "b": tell(0, [3])}).left_out
+    with accept("copies"):
+        shared = build_shared_preprocessing({"a": tell(0, [87.5]), "b": tell(0, [3])})
+    assert "dose" in shared.left_out
     assert "withheld for dose (a, b)" in caplog.text
 
 

@@ -5,6 +5,7 @@ import io
 
 import pytest
 
+import fedlocal
 from fedlocal.data import text_csv
 from fedlocal.data.loaders.text.vocabulary import split_words
 
@@ -36,19 +37,16 @@ def workbook(content):
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        (PLAIN + "neu,\nneu, \n", "line 6 and 1 more, column label: left out, as the class is mis"),
-        (NUMBERS + ",neu\n", "line 5, column 1: left out, as the class is missing"),
-        (
-            PLAIN.replace("neg", "0").replace("pos", "1") + "neu,NA\n",
-            "line 6, column label: left out, as the class is NA",
-        ),
-        (PLAIN + "text,label\n", "line 6: left out: a repeated header"),
-        ("Reviews,\n,\n" + PLAIN, "line 1: left out above the table"),
-        ("# From: a, b\n# 2020\n" + NUMBERS, "line 1 and 1 more: left out above the table"),
-        ("sep=;\n" + PLAIN.replace(",", ";"), "line 1: left out above the table"),
-        ("x1,neu\n" + NUMBERS, "line 1: treated as the header: column 1 has no class number"),
-        (PLAIN.encode("cp1252"), "read as cp1252"),
-        (PLAIN.encode("utf-16-le"), ""),
+        (PLAIN + "neu,\nneu, \n", "line 6 and 1 more: left out, as label has no class"),
+        (NUMBERS + ",neu\n", "line 5: left out, as column 1 has no class"),
+        (PLAIN.replace("neg", "0").replace("pos", "1") + "neu,NA\n", "line 6: left out"),
+        (PLAIN + "text,label\n", "repeated names left out"),
+        ("Reviews,\n,\n" + PLAIN, "1 line above the header left out"),
+        ("# From: a, b\n# 2020\n" + NUMBERS, "2 lines above the header left out"),
+        ("sep=;\n" + PLAIN.replace(",", ";"), "separated by semicolons"),
+        ("x1,neu\n" + NUMBERS, "the class is in x1, the text in neu"),
+        (PLAIN.encode("utf-16"), ""),
+        (PLAIN.replace("böse gut", r'"böse \"gut"'), ""),
         (PLAIN.replace("pos\n", "pos\n  \n,\n"), ""),
         (PLAIN.replace("neg", "\uff4eeg", 1), ""),
         (PLAIN.replace("neg", "a\xa0b", 1).replace("neg", "a b"), ""),
@@ -56,7 +54,7 @@ def workbook(content):
         (NUMBERS.replace("2,", "2.0,"), ""),
         (
             "id,text,label\n7,böse,neg\n,gut,pos\n8,böse gut,neg\n9,gut,pos\n",
-            "and the text is read from text",
+            "the text in text",
         ),
     ],
 )
@@ -73,10 +71,10 @@ def test_excel(read, content):
 
 def test_another_encoding_is_asked_for(read):
     content = PLAIN.replace("böse", "плохо").encode("cp1251")
-    with pytest.raises(ValueError, match=r"line 2: not utf-8; .*плохо with encoding='cp1251'"):
+    with pytest.raises(ValueError, match=r"line 2: not text in utf-8; .* dataset.encoding="):
         read(content)
     assert read(content, encoding="cp1251") == RIGHT
-    with pytest.raises(ValueError, match=r"as text in cp12 .*; set dataset\.encoding"):
+    with pytest.raises(ValueError, match="there is no encoding 'cp12'"):
         read(content, encoding="cp12")
 
 
@@ -91,28 +89,42 @@ def test_words_for_nothing_are_texts_and_names(read):
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "name", "said"),
     [
-        (PLAIN + "gut,Pos\n", "line 6, column label: 'Pos' and 'pos' are two classes"),
-        (PLAIN + "gut,pos.\n", "line 6, column label: 'pos.' and 'pos' are two classes"),
-        ("text,label\na,1\nb,1\nc,ca. 1\n", "line 4, column label: 'ca. 1' is not a number"),
-        (NUMBERS * 2 + "3,Total\n", "line 9, column 1: the class '3' has no other example"),
-        ('1\t"a\n2\tb"\n2\tc\n', "line 1: quotes join several lines with tabs into one text"),
+        (PLAIN + "gut,Pos\n", "similar_names", "Pos and pos seem to be the same name"),
+        (PLAIN + "gut,pos.\n", "similar_names", "pos and pos. seem to be the same name"),
+        ("text,label\na,0\nb,1\nb,1\nc,ca. 1\n", "mixed_labels", "numbers, apart from ca. 1"),
+        ('1\t"a\n2\tb"\n2\tc\n', "joined_lines", "line 1: quotes join several lines with tabs"),
     ],
 )
-def test_doubts_are_named(read, caplog, content, said):
-    read(content)
+def test_doubts_are_refused_unless_accepted(read, caplog, content, name, said):
+    with pytest.raises(ValueError, match=rf"{said}.*accept=\[{name}\]"):
+        read(content)
+    with fedlocal.accept(name):
+        read(content)
     assert said in caplog.text
+
+
+def test_a_copy_of_the_label_is_no_text(read):
+    content = "text,label,label_text\nböse,0,neg\ngut,1,pos\nböse gut,0,neg\ngut,1,pos\n"
+    with pytest.raises(ValueError, match=r"may be in text, label_text; .*dataset.text=\[text\]"):
+        read(content)
+    assert read(content, text=["text"]) == RIGHT
+
+
+def test_several_names_of_a_class_are_refused(read):
+    content = "text,label,class\nböse,0,7\ngut,1,7\nböse gut,0,8\ngut,1,8\n"
+    with pytest.raises(ValueError, match=r"may be label or class; set dataset\.target=label"):
+        read(content)
+    assert read(content, target="label") == RIGHT
 
 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"\xd0\xcf\x11\xe0", "not a table of texts but an old Excel file"),
-        (b"PAR1", "not a table of texts but Parquet; dataset=huggingface"),
+        (b"\xd0\xcf\x11\xe0", "not a table but an old Excel file"),
         ('{"text": "a", "label": 1}\n', "not a table but JSON"),
-        ("Details,Values\n" + PLAIN, "line 2: if this line names the columns, delete the lines"),
-        (r'1,"a \"b\" c"', 'line 1: .* and write each quote inside it as ""'),
+        ("Details,Values\n" + PLAIN, "the first line must name the columns"),
         ("text,label\na,\n", "no examples in the file"),
     ],
 )
