@@ -17,11 +17,11 @@ from fedlocal.config.data_function import DataFunction, has_custom_dataset_loade
 from fedlocal.config.dataset_clients import build_clients
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.held_out_sets import (
+    check_text_window_overlap,
     choose_test_fold_or_client,
     has_data_independent_preprocessing,
     load_with_held_out_test_set,
     select_generic_dataset_options,
-    warn_of_text_window_leakage,
 )
 from fedlocal.config.model import import_custom_forward
 from fedlocal.config.named_clients import fill_data_derived_settings, temporary_default_client_count
@@ -185,7 +185,7 @@ def _load_and_split_dataset(
     dataset = _drop_unwanted_validation_files(dataset, fraction, test_part, is_image_folder)
     if fraction or isinstance(test_part, Fold):
         key = "dataset.validation_fraction" if fraction else "dataset.folds"
-        warn_of_text_window_leakage(dataset, key)
+        check_text_window_overlap(cfg, dataset, key)
         if dataset.origin.is_random:
             warn_of_random_eval_transforms(key)
     is_public = has_data_independent_preprocessing(dataset)
@@ -319,7 +319,7 @@ def fit_table_preprocessing(cfg: DictConfig, dataset: Dataset, partition: Partit
         cfg.evaluate.clients and build_client_test_sets(cfg, dataset, partition) is None
     )
     if holds_out_tests:
-        warn_of_text_window_leakage(dataset, "evaluate.clients")
+        check_text_window_overlap(cfg, dataset, "evaluate.clients")
     raw_table = (dataset.unprepared or dataset) if holds_out_tests else dataset
     if not isinstance(raw_table, RawTableDataset):
         return dataset

@@ -129,19 +129,22 @@ def to_optional_pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor
     return None if x is None or y is None else (x, y)
 
 
-def warn_of_text_window_leakage(dataset: Dataset, config_key: str) -> None:
-    """Warn that examples held out of a character-level text dataset overlap its training data.
+def check_text_window_overlap(cfg: DictConfig, dataset: Dataset, config_key: str) -> None:
+    """Refuse to hold out random windows of a text if the training windows nearly repeat them.
 
-    The examples are sliding windows over a text, so the held-out scores are too high. `config_key`
-    is the setting that holds them out, for the message. Other datasets cause no warning.
+    From a stride of 10, the scores hardly change, and the run only warns. `config_key` is the
+    setting that holds the windows out, for the message.
     """
     has_characters = dataset.num_tokens is not None and dataset.num_tokens == dataset.num_classes
     if has_characters and dataset.name in ("shakespeare", "tiny_shakespeare", "text", "leaf"):
-        log.warning(
-            "%s holds out random windows, which overlap the training windows, so their scores are"
-            " too high; the dataset's own test set with partition=natural has no overlap",
-            config_key,
+        problem = (
+            f"{config_key} holds out random windows, which overlap the training windows; the"
+            " dataset's own test set with partition=natural has no overlap"
         )
+        if cfg.dataset.get("stride", 1) < 10:
+            refuse_deviation("seen_examples", problem)
+        else:
+            log.warning("%s", problem)
 
 
 def select_generic_dataset_options(dataset_config: DictConfig) -> dict[str, Any]:

@@ -103,7 +103,7 @@ def may_name_rows(name: str) -> bool:
 
 def is_explicit_id_name(name: str) -> bool:
     """Return whether a column's name says that it identifies rows, as `PassengerId` does."""
-    return _EXPLICIT_ID_NAME.fullmatch(name) is not None
+    return _EXPLICIT_ID_NAME.fullmatch(name.strip("'")) is not None
 
 
 class Grouping(NamedTuple):
