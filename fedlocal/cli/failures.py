@@ -13,6 +13,7 @@ from fedlocal.cli.tracebacks import print_traceback
 from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.jobs.job_names import format_varying_settings
 from fedlocal.utils.busy_files import delete_file, delete_folder
+from fedlocal.utils.deviations import DeviationRefused
 from fedlocal.utils.errors import HookError
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import is_folder_locked
@@ -76,7 +77,7 @@ def handle_job_failure(hydra_config: Any, error: Exception) -> int:
         remove_unused_folder(Path(hydra_config.runtime.output_dir), sweep)
         code = 2
         reason = format_error_line(error)
-    elif isinstance(error, HookError):
+    elif isinstance(error, HookError | DeviationRefused):
         code = 2
         reason = format_error_line(error)
         _write_error_file(Path(hydra_config.runtime.output_dir), reason)
@@ -101,9 +102,9 @@ def _handle_rank_failure(error: Exception) -> int:
     """Print the error of a distributed worker other than rank 0, without writing any file.
 
     Returns:
-        The exit code: 2 for a `ConfigError` or a `HookError`, and otherwise 1.
+        The exit code: 2 for an error that the user can fix, and otherwise 1.
     """
-    is_refused = isinstance(error, ConfigError | HookError)
+    is_refused = isinstance(error, ConfigError | HookError | DeviationRefused)
     if is_refused or isinstance(error, RankError):
         print_notice(format_error_line(error))
     else:

@@ -53,7 +53,7 @@ def adopt_preprocessing(cfg: DictConfig) -> Adoption:
     stated = frozenset(
         kind for kind, keys in _KEYS.items() if any(_is_stated(cfg, k) for k in keys)
     )
-    settings = dict(_list_image_settings(weights.parent / IMAGE_FORMAT))
+    settings = dict(_list_image_settings(cfg, weights.parent / IMAGE_FORMAT))
     if "tokens" not in stated:
         settings |= _list_token_settings(weights)
     table = None
@@ -80,14 +80,14 @@ def _is_stated(cfg: DictConfig, key: str) -> bool:
     return settings.get(name) is not None and "fedlocal.default:" not in str(settings[name])
 
 
-def _list_image_settings(path: Path) -> Iterator[tuple[str, Any]]:
+def _list_image_settings(cfg: DictConfig, path: Path) -> Iterator[tuple[str, Any]]:
     if not path.is_file():
         return
     saved = read_image_format(path)
     if saved.pretrained and saved.size:
-        # Such a model undoes the dataset's scaling.
         yield "model.image_size", saved.size[0]
-    elif saved.scaling:
+    # A pretrained model undoes the dataset's scaling, and applies its own.
+    if saved.scaling and not cfg.model.get("pretrained"):
         yield "dataset.normalize", {key: [*one] for key, one in asdict(saved.scaling).items()}
     if saved.reading and saved.reading.fit:
         yield "dataset.size", saved.reading.shape[-1]

@@ -255,3 +255,27 @@ def test_a_killed_run_resumes(run_script, cli, summary, here, name):
     assert "resuming after round" in cli("resume=killed").out
     first, second = (here / f"{run}/adapter/adapter_model.safetensors" for run in ("killed", "run"))
     assert first.read_bytes() == second.read_bytes()
+
+
+def test_a_run_stores_the_commit_of_its_base_and_resumes_with_it(summary, cli, here, monkeypatch):
+    from huggingface_hub import constants
+
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(here / "hub"))
+
+    def publish(commit, layers):
+        repo = here / "hub/models--lab--tiny"
+        widths = {"n_positions": 16, "n_embd": 32, "n_head": 2}
+        save("GPT2LMHeadModel", repo / "snapshots" / commit, n_layer=layers, **widths)
+        (repo / "refs").mkdir(exist_ok=True)
+        (repo / "refs/main").write_text(commit)
+
+    publish("a" * 40, 1)
+    given = *RUN, "model.name=lab/tiny", "checkpoint.keep=true"
+    whole = summary(*given, name="whole")
+    summary(*given, "rounds=1", name="part")
+    publish("b" * 40, 2)
+    assert cli("resume=part", "rounds=3").code == 0
+    assert json.loads((here / "part/summary.json").read_text())["test_loss"] == whole["test_loss"]
+    adapter = json.loads((here / "part/adapter/adapter_config.json").read_text())
+    assert adapter["revision"] == "a" * 40

@@ -41,6 +41,7 @@ def test_clients_have_the_names_of_their_speakers(cli, here):
     spoken = zip(("ANNA", "=1+1", "[/x] CLEO"), (120, 90, 60), strict=True)
     (here / "play.txt").write_text("\n\n".join(f"{name}:\n{'abc' * n}" for name, n in spoken))
     given = ("dataset=text", "dataset.path=play.txt", "evaluate.clients=true", "model.hidden=4")
+    given += ("accept=[seen_examples]",)
     # A spreadsheet would run a cell that begins with "=".
     alone, together = ["ANNA", "'=1+1", "[/x] CLEO"], ["ANNA", "'=1+1, [/x] CLEO"]
     for split, clients, expected in (
@@ -87,6 +88,7 @@ def news(folder):
 def test_news_that_can_be_told_apart(summary, here):
     news(here)
     given = ("dataset=text_csv", "dataset.path=news.csv", "dataset.length=10", "model.filters=8")
+    given += ("dataset.text=[title,description]",)
     found = summary(*given, *AT_END, "model.embedding=8", "K=3", "H=5", "rounds=30", "lr=0.5")
     assert found["test_accuracy"] > 0.9
 

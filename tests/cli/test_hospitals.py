@@ -206,7 +206,7 @@ def test_a_run_stores_its_reading_when_it_begins_and_goes_on_by_it(
     monkeypatch.setattr(
         rows_module, "find_identifier_columns", lambda *_: {"weight": "names records"}
     )
-    monkeypatch.setattr(rows_module, "guess_target_column", lambda _: "chol")
+    monkeypatch.setattr(rows_module, "find_target_name", lambda _: "chol")
     monkeypatch.setattr(header, "_is_header_row", lambda *_: False)
     assert cli("resume=run", "rounds=4").code == 0
     assert (

@@ -215,9 +215,7 @@ def test_public_knowledge_in_place_of_the_rows(summary, cli, here):
     # Equal inputs of other rows go on from its weights.
     table.assign(ill=table.age > 60).to_csv(here / "other.csv", index=False)
     further = "dataset.path=other.csv", "model.initial_weights=whole/model.safetensors", "rounds=1"
-    fitted = cli(*given, *further)
-    assert "dataset.preparation=whole/preparation.json to use the same" in fitted.out + fitted.err
-    alike = cli(*known, *further)
-    assert alike.code == 0 and "different preprocessing" not in alike.out + alike.err
+    adopted = summary(*given, *further, name="adopted")
+    assert adopted["params_sha256"] == summary(*known, *further, name="stated")["params_sha256"]
     (here / "public.json").write_text(text.replace("100", "120"))
     assert "an input file has changed" in cli("resume=part", "rounds=6").err

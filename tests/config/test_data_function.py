@@ -176,7 +176,8 @@ def test_a_site_gets_the_split_of_a_plain_script(way, here):
 )
 def test_transforms_follow_the_seed_unless_the_function_sets_one(way, noise, follows, load, here):
     write_function(here, "mine", *WAYS[way])
-    draws = [tuple(load(at, given={"noise": noise}).x_train[:, 1].tolist()) for at in (1, 1, 0, 2)]
+    given = {"noise": noise, "stream": False}
+    draws = [tuple(load(at, given).x_train[:, 1].tolist()) for at in (1, 1, 0, 2)]
     assert draws[0] == draws[1]
     assert len({*draws}) == (3 if follows else 1)
 
@@ -232,19 +233,21 @@ def test_a_seed_of_another_type_is_refused(cli, here):
     assert "dataset.seed must be a whole number" in cli(*RUN, target, "dataset.seed=a").refused
 
 
-@pytest.mark.parametrize("more", ["", "+dataset.noise=torch"])
+@pytest.mark.parametrize("more", ["", "+dataset.noise=torch dataset.stream=false"])
 @pytest.mark.usefixtures("no_sweep_report")
-def test_a_job_with_other_data_warns_before_it_trains(more, run, cli, here):
+def test_a_job_with_other_data_is_refused_before_it_trains(more, run, cli, here):
     sweep = "-m", *RUN, LOOP, write_function(here, "mine", "", ENTROPY), "hydra.sweep.dir=sweep"
     assert DIFFERENT not in run(*sweep, more, "rounds=1 seed=0")
-    assert DIFFERENT in run(*sweep, more, "rounds=1 seed=1")
+    refused = cli(*" ".join([*sweep, more, "rounds=1 seed=1"]).split())
+    assert refused.code == 2 and DIFFERENT in refused.err and "Traceback" not in refused.err
+    assert DIFFERENT in run(*sweep, more, "rounds=1 seed=2 accept=[other_data]")
     assert "cannot be rebuilt" in cli("resume=sweep/0", "rounds=2").err
 
 
 @pytest.mark.usefixtures("no_sweep_report")
 def test_private_jobs_are_compared_without_storing_a_digest(run, here):
     sweep = "-m", *RUN, LOOP, write_function(here, "mine", "", ENTROPY), "hydra.sweep.dir=sweep"
-    assert DIFFERENT in run(*sweep, "rounds=1 lr=0.1,0.2 privacy=client")
+    assert DIFFERENT in run(*sweep, "rounds=1 lr=0.1,0.2 privacy=client accept=[other_data]")
     assert json.loads((here / "sweep/0/split.json").read_text())["digests"] == {}
 
 

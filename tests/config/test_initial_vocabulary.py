@@ -25,10 +25,10 @@ def test_weights_keep_their_perplexity_with_the_stored_characters(cli, here):
         (here / f"{name}.txt").write_text("the cat sat\n" * 21 + last)
     assert cli(*TOKENS, "dataset.path=one.txt", "hydra.run.dir=one").code == 0
     second = *TOKENS, "dataset.path=two.txt", "model.initial_weights=one/model.safetensors"
-    done = cli(*second)
+    done = cli(*second, "accept=[refitting]")
     assert "other characters" in done.out + done.err
     assert "dataset.tokenizer=one/vocabulary.json reuses" in done.out + done.err
-    done = cli(*second, "dataset.tokenizer=one/vocabulary.json", "lr=1e-30", "hydra.run.dir=two")
+    done = cli(*second, "lr=1e-30", "hydra.run.dir=two")
     assert done.code == 0 and "other characters" not in done.out + done.err
     assert perplexity("two") == perplexity("one")
 

@@ -154,4 +154,4 @@ def test_weights_of_a_table_with_other_classes_are_named(cli, here):
     table = (*SHORT, "dataset=csv", "dataset.target=label", "partition=iid", "K=2")
     assert cli(*table, "dataset.path=one.csv", "hydra.run.dir=one").code == 0
     done = cli(*table, "dataset.path=two.csv", "model.initial_weights=one/model.safetensors")
-    assert "other classes" in done.out + done.err and "(such as 'cat')" in done.out + done.err
+    assert "has 'ant', and the classes are cat, dog" in done.refused

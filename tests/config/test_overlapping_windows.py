@@ -4,6 +4,7 @@ import pytest
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
+from fedlocal.config.errors import ConfigError
 
 pytestmark = pytest.mark.extended
 
@@ -14,5 +15,5 @@ def test_validation_windows_of_a_text_get_a_warning_or_are_refused(tmp_path, cap
     line += " dataset.sequence_length=20 dataset.validation_fraction=0.2"
     build(compose(line).cfg)
     assert "dataset.validation_fraction holds out random windows" in caplog.text
-    with pytest.raises(ValueError, match=r"overlap the training .*accept=\[seen_examples]"):
+    with pytest.raises(ConfigError, match=r"overlap the training .*accept=\[seen_examples]"):
         build(compose(f"{line} dataset.stride=1").cfg)

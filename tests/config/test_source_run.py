@@ -1,4 +1,4 @@
-"""A run warns where initial weights or word vectors meet other inputs than they were made for."""
+"""Initial weights and word vectors get the inputs that they were made for, or are refused."""
 
 import json
 
@@ -31,43 +31,46 @@ def said(cli, here):
     return run
 
 
-def test_lost_resizing_and_scaling_are_named(said, here, stored):  # noqa: F811
+def read_test_loss(folder):
+    return json.loads((folder / "summary.json").read_text())["test_loss"]
+
+
+def test_a_plain_model_gets_the_resizing_and_scaling_of_a_pretrained_one(said, here, stored):  # noqa: F811
     said(*IMAGES, *PRETRAINED, "hydra.run.dir=first")
     plain = *IMAGES, "model=timm", "model.name=test_resnet", *CONTINUED, "model.buffers=frozen"
     scaling = "{mean:[0.2,0.4,0.6],std:[0.5,0.5,0.5]}"
     assert (
         f"their size was 48x48 and is 28x28; their scaling was {scaling} and is"
         " {mean:[0],std:[1]}; use model.pretrained=true, as in that run"
-    ) in said(*plain)
-    same = "model.image_size=48", f"dataset.normalize={scaling}", "hydra.run.dir=third"
-    assert "was trained" not in said(*plain, *same)
-    first, third = (
-        json.loads((here / f"{n}/summary.json").read_text()) for n in ("first", "third")
-    )
-    assert third["test_loss"] == pytest.approx(first["test_loss"], rel=1e-4)
+    ) in said(*plain, "accept=[refitting]")
+    assert "was trained" not in said(*plain, "hydra.run.dir=third")
+    assert read_test_loss(here / "third") == pytest.approx(read_test_loss(here / "first"), rel=1e-4)
 
 
-def test_another_scaling_of_the_dataset_is_named(said, cli, here):
+def test_the_scaling_is_taken_unless_another_is_stated(said, cli, here):
     said(*IMAGES, "model=logistic", "dataset.normalize=symmetric", "hydra.run.dir=first")
-    text = said(*IMAGES, "model=logistic", *CONTINUED)
+    said(*IMAGES, "model=logistic", *CONTINUED)
+    assert read_test_loss(here / "second") == pytest.approx(read_test_loss(here / "first"))
+    stated = "dataset.normalize=unit", "hydra.run.dir=stated"
+    text = said(*IMAGES, "model=logistic", *CONTINUED, *stated)
     assert "is {mean:[0],std:[1]}; use 'dataset.normalize={mean:[0.5],std:[0.5]}'" in text
     (here / "first" / IMAGE_FORMAT).write_text('{"format": 5, "images": {"size": 3}}')
     line = cli(*IMAGES, "model=logistic", *CONTINUED, "hydra.run.dir=third").refused
     assert "as the image format of a run" in line
 
 
-def test_a_run_without_a_stored_image_format_is_compared_by_settings(said, here, stored):  # noqa: F811
+def test_a_run_without_a_stored_image_format_is_compared_by_settings(said, cli, here, stored):  # noqa: F811
     said(*IMAGES, *PRETRAINED, "hydra.run.dir=first")
     (here / "first" / IMAGE_FORMAT).unlink()
-    text = said(*IMAGES, "model=timm", "model.name=test_resnet", *CONTINUED)
+    text = cli(*IMAGES, "model=timm", "model.name=test_resnet", *CONTINUED).refused
     assert "was trained with model.pretrained=true, but this run has model.pretrained=false" in text
     rescaled = *PRETRAINED, "dataset.normalize=symmetric", *CONTINUED, "hydra.run.dir=third"
     assert "was trained" not in said(*IMAGES, *rescaled)
 
 
-def test_settings_that_keep_the_shapes_are_compared(said):
+def test_settings_that_keep_the_shapes_are_compared(said, cli):
     said(*IMAGES, "model=lenet5", "hydra.run.dir=first")
-    text = said(*IMAGES, "model=lenet5", "model.activation=tanh", *CONTINUED)
+    text = cli(*IMAGES, "model=lenet5", "model.activation=tanh", *CONTINUED).refused
     assert "with model.activation=relu, but this run has model.activation=tanh" in text
 
 
@@ -89,6 +92,7 @@ def test_word_vectors_need_both_keys(said, here, keys, words):
     (here / "texts.csv").write_text("text,label\n" + "good good film,a\nbad good film,b\n" * 10)
     (here / "vectors.txt").write_text("bad 0.1 0.2\nfilm 0.3 0.4\ngood 0.5 0.6\n")
     given = "dataset=text_csv", "dataset.path=texts.csv", "model=text_cnn", "model.embedding=2"
+    given += ("accept=[word_vectors]",)
     text = said(*given, *SHORT, *(f"{key}.word_vectors=vectors.txt" for key in keys))
     assert words in text if words else "set dataset.word_vectors" not in text
     assert ("only defines" in text) == (keys == ["dataset"])

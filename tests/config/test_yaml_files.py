@@ -64,7 +64,7 @@ ALIASES = "a0: &a0 [1]\n" + "".join(
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
-        (TEXT.encode("cp1252"), "save it as UTF-8"),
+        (TEXT.encode("cp1252"), "save the file as UTF-8"),
         (f"name: {nested(MAX_DEPTH)}".encode(), "nested more than 100 levels"),
         (f"name: {nested(100_000)}".encode(), "nested more than 100 levels"),
         (b"name: &a [*a]", "nested more than 100 levels"),

@@ -4,6 +4,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+import torch
 
 from fedlocal import data
 from fedlocal.config.build import build
@@ -82,7 +83,7 @@ def test_a_folder_of_transformers(tmp_path):
     transformers.GPT2Config(n_layer=1, n_embd=4, n_head=1).save_pretrained(tmp_path)
     write_pointer(tmp_path / "model.safetensors")
     with pytest.raises(ValueError, match=f"model.safetensors {ADVICE}"):
-        _load_pretrained(str(tmp_path))
+        _load_pretrained(str(tmp_path), None, torch.float32)
 
 
 @pytest.mark.extended

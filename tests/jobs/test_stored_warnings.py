@@ -79,12 +79,14 @@ def test_each_job_gets_its_own_and_the_shared_warnings(launcher, cli, here):
     rows = (f"{n * 7 % 101},{n % 3},{'aA'[n % 2]},{'pq'[n % 3 % 2]}\n" for n in range(80))
     (here / "t.csv").write_text("u,x,site,y\n" + "".join(rows))
     swept = "strategy=mine.Mine,fedavg", "seed=0,1", "+per_strategy.fedprox.lr=1"
-    outcome = cli("-m", *QUICK, *TABLE, *swept, launcher, "hydra.sweep.dir=s")
+    outcome = cli(
+        "-m", *QUICK, *TABLE, "accept=[similar_names]", *swept, launcher, "hydra.sweep.dir=s"
+    )
     assert outcome.code == 0, outcome.err
     listed = (here / "s/warnings.md").read_text().splitlines()
     expected = {
         "- runs 0, 1": ["not a hook", "FutureWarning: an import", "client 1 trains"],
-        "- runs 0, 1, 2, 3": ["names seem", "row identifiers", "no run has"],
+        "- runs 0, 1, 2, 3": ["the same name", "no run has"],
     }
     for runs, texts in expected.items():
         for text in texts:

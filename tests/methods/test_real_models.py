@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import strategies
-from fedlocal import Method
+from fedlocal import Method, accept
 from tests.support.methods.plain_loop import average_states
 from tests.support.methods.problem import (
     SIZES,
@@ -188,16 +188,29 @@ class Counting(Method):
         (WithoutBuffers, "initial running statistics"),
         (Rounding, "frozen parameter 0.weight of server.model has changed"),
         (Listing, "broadcast sends a tensor for the frozen parameter 0.weight"),
-        (LateHook, "the hooks of layer 0 in server.model is undone.*setup_server"),
-        (Aliasing, r"server.state\['last'\].* shares memory with server.model"),
-        (Accumulating, "gradients are cleared between rounds"),
-        (Counting, "client.model.1.momentum changes in train"),
     ],
 )
 def test_a_run_warns_once(kind, text):
     with pytest.warns(UserWarning, match=text) as caught:
         result = run(kind(LR, H), create_model())
     assert len(caught) == 1 and not any(name.startswith("_") for name in result.history[-1])
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [
+        (LateHook, "the hooks of layer 0 in server.model is undone.*setup_server"),
+        (Aliasing, r"server.state\['last'\].* shares memory with server.model"),
+        (Accumulating, "gradients are cleared between rounds"),
+        (Counting, "client.model.1.momentum changes in train"),
+    ],
+)
+def test_lost_state_is_refused_or_accepted_with_one_warning(kind, text, caplog):
+    with pytest.raises(ValueError, match=text):
+        run(kind(LR, H), create_model())
+    with accept("model_state"):
+        assert run(kind(LR, H), create_model()).is_finished
+    assert caplog.text.count("(accepted)") == 1
 
 
 def test_unfreezing_and_fixed_statistics_get_no_warning():
@@ -233,7 +246,7 @@ def test_the_losses_of_a_bfloat16_model_have_32_bits():
     assert [row["local_loss"], row["test_loss"]] == pytest.approx([expected] * 2, rel=1e-6)
 
 
-def test_a_layer_that_only_one_round_freezes_gets_a_warning_after_a_resume(tmp_path):
+def test_a_layer_that_only_one_round_freezes_is_refused_after_a_resume(tmp_path):
     class Freezing(Method):
         def train(self, client, message):
             if client.round == 1:
@@ -241,5 +254,5 @@ def test_a_layer_that_only_one_round_freezes_gets_a_warning_after_a_resume(tmp_p
             return message
 
     run(Freezing(), rounds=1, resume=tmp_path)
-    with pytest.warns(UserWarning, match="weight.requires_grad changes in train"):
+    with pytest.raises(ValueError, match=r"weight\.requires_grad changes in train"):
         run(Freezing(), rounds=2, resume=tmp_path)

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from fedlocal import accept
 from tests.released import (
     corrected_parts,
     stored,
@@ -114,7 +115,6 @@ def test_datasets_of_0_6_with_other_labels_are_refused(name, here, monkeypatch):
     assert_refused(resume, here, f"({DATA}|{REPLAYED})", "78d0e80")
 
 
-@pytest.mark.filterwarnings("ignore:forward changes the attribute")
 @pytest.mark.parametrize("name", stored_model_writes.MODELS)
 def test_models_of_0_6_that_write_to_themselves(name, here):
     copy("78d0e80/model_writes", here)
@@ -124,8 +124,9 @@ def test_models_of_0_6_that_write_to_themselves(name, here):
     elif name in ("parameter", "bfloat16"):
         assert_refused(resume, here, REPLAYED, "78d0e80")
     else:
-        new = stored_model_writes.train(name, here / "new", 4)
-        assert read_losses(resume()) == pytest.approx(read_losses(new), rel=1e-10)
+        with accept("model_state"):
+            new = stored_model_writes.train(name, here / "new", 4)
+            assert read_losses(resume()) == pytest.approx(read_losses(new), rel=1e-10)
 
 
 def test_a_finished_call_is_not_replayed_but_needs_all_its_buffers(here):

@@ -117,12 +117,13 @@ def test_other_rounds_and_steps_are_named(tmp_path, caplog):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "needs a header"),
-        ("seconds,event,client,steps,client", "each of the columns .* once"),
-        (f"{HEADER}0,dispatch,0.5,2", "client must be a whole number >= 0, got '0.5'"),
-        (f"{HEADER}0,dispatch,0", "steps must be a whole number >= 1, got ''"),
+        ("", "holds no table"),
+        ("seconds,event,client,steps,client\n0,dispatch,0,2,0", "each of the columns .* once"),
+        (f"{HEADER}0,dispatch,0.5,2", "client must be a whole number >= 0, got 0.5"),
+        (f"{HEADER}0,dispatch,0", "line 2: 3 cells, and 4 in other lines"),
         (f"title\n{HEADER}\n0,sent,0,2", "line 4 .* one of dispatch, .* got 'sent'"),
-        (HEADER, "fewer arrivals than one round"),
+        (HEADER, "no examples below the header"),
+        (f"{HEADER}0,dispatch,0,2", "fewer arrivals than one round"),
         (f"{HEADER}0,dispatch,3,2", "at least 4 clients"),
         (f"{HEADER}0,arrival,0,2", "line 2 is out of order"),
         (f"{HEADER}1,dispatch,0,2\n0,dispatch,1,2", "line 3 is out of order"),

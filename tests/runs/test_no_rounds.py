@@ -34,10 +34,12 @@ def test_saved_weights_get_the_scores_of_their_run(cli, here, capsys, settings):
     assert cli("resume=runs/scored", "rounds=1").code == 2
 
 
-def test_scores_on_trained_examples_warn_also_in_a_sweep(cli, here):
+def test_scores_on_trained_examples_are_refused_or_accepted_with_a_warning(cli, here):
     given = "model=logistic K=2".split()
     cli(*given, "rounds=1", "hydra.run.dir=trained")
     scoring = "rounds=0 evaluate.clients=true model.initial_weights=trained/model.safetensors"
+    assert "may have been trained" in cli(*given, *scoring.split()).refused
+    scoring += " accept=[seen_examples]"
     assert cli("-m", *given, *scoring.split(), "seed=0,1", "hydra.sweep.dir=scored").code == 0
     first, second = find_warnings(here / "scored")
     assert first == second and "its run had another evaluate.clients" in first

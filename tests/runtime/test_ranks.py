@@ -317,9 +317,11 @@ def compare_unequal_ranks():
         assert_same(describe(simulate(idle, resume="idle")), describe(simulate(idle, False)), 1e-11)
         rank = dist.get_rank()
         shifted = [(x + rank, y) for x, y in ragged.ragged_clients()]
-        simulate({"strategy": FEDAVG}, clients=shifted)
+        with pytest.raises(ValueError, match="rank 1 has other examples, or another partition,"):
+            simulate({"strategy": FEDAVG}, clients=shifted)
         (model := ragged.model_for(FEDAVG))[0].weight.data += rank
-        simulate({"strategy": FEDAVG}, model=lambda: model, frozen=["0"])
+        with pytest.raises(ValueError, match="rank 1 has other frozen parameters"):
+            simulate({"strategy": FEDAVG}, model=lambda: model, frozen=["0"])
 
     def choose_best(sign, is_shared):
         metrics = {"mean": lambda output, _: sign * output.mean()}
@@ -334,9 +336,7 @@ def compare_unequal_ranks():
 
 
 def test_ranks_with_unequal_work_inputs_metrics_and_threads(tmp_path):
-    (of_data, of_model), of_second = on_ranks(2, tmp_path, compare_unequal_ranks)
-    assert of_data.startswith("rank 1 has other examples, or another partition, than rank 0")
-    assert of_model.startswith("rank 1 has other frozen parameters") and of_second == []
+    assert on_ranks(2, tmp_path, compare_unequal_ranks) == [[], []]
 
 
 def warn_on_each_rank():

@@ -6,6 +6,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import fedlocal
+from fedlocal import accept
 from fedlocal.objective.losses import squared_error
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from strategies import local_sgd
@@ -32,7 +33,7 @@ def test_a_branch_on_values(runtime):
     pairs, model = clients(4), plain.seeded(lambda: Branching(4, 3))
     expected = plain.local_sgd(model, pairs, LOSS)
     assert {True, False} == set(Branching.ways)
-    with pytest.warns(UserWarning, match="forward changes the attribute ways"):
+    with accept("model_state"):
         ours = trained(model, pairs, RUNTIMES[runtime])
     assert plain.largest(dict(ours.model.state_dict()), expected.tensors) <= 1e-12
 

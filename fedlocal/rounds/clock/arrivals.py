@@ -9,7 +9,6 @@ from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal.data.tables.files.frames import read_table_file
 from fedlocal.rounds.clock.clock import Clock
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import ARRIVALS, SUMMARY
@@ -114,6 +113,9 @@ def format_events(events: Iterable[Event]) -> str:
 
 def read_events(file: Path) -> list[Event]:
     """Read `arrivals.csv`; raise FileRefused for invalid or misordered events."""
+    # Reports import this module, and must start without torch.
+    from fedlocal.data.tables.files.frames import read_table_file
+
     sheet = read_table_file(file, encoding="utf-8", names=_COLUMNS)
     frame = sheet.frame.rename(columns=str.lower)
     events = list[Event]()

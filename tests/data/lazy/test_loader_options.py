@@ -169,14 +169,13 @@ def test_a_batch_that_a_worker_cannot_send_is_read_here(kind, monkeypatch, caplo
 @pytest.mark.each_value(keep=["default_rng-Method"])
 @both_kinds
 @pytest.mark.parametrize("create", [None, np.random.default_rng, np.random.RandomState])
-def test_the_seed_fixes_loaded_transforms_for_every_method(kind, create, caplog):
+def test_the_seed_fixes_loaded_transforms_for_every_method(kind, create):
     def train(kind, seed):
         own = create and Transformed(lambda rng, row: X[row] + rng.random(), create())
-        return run(kind(0.1, 1), [own or Transformed(add_noise)], seed=seed).params
+        return run(kind(0.1, 1), [own or Transformed(add_noise)], seed=seed, stream=False).params
 
     assert train(kind, 1).allclose(train(fedavg, 1), 0, 1e-15)
     assert not train(kind, 1).allclose(train(kind, 2))
-    assert "drawn only once" in caplog.text
 
 
 @pytest.mark.each_value
@@ -288,9 +287,13 @@ def test_a_loader_keeps_boolean_targets(kind):
 
 
 @both_kinds
-def test_repeated_indices_and_a_random_collator_of_the_test_set_warn(kind, caplog):
+def test_repeated_indices_are_refused_and_a_random_collator_of_the_test_set_warns(kind, caplog):
     test = DataLoader(PAIRS, 4, collate_fn=LateGenerator())
-    run(kind(period=1), [DataLoader(PAIRS, 2, sampler=[0, 1, 1])], test=test)
+    clients = [DataLoader(PAIRS, 2, sampler=[0, 1, 1])]
+    with pytest.raises(ValueError, match="sampler repeats examples"):
+        run(kind(period=1), clients)
+    with fedlocal.accept("copies"):
+        run(kind(period=1), clients, test=test)
     assert "sampler repeats examples" in caplog.text and "test: scores are measured" in caplog.text
 
 

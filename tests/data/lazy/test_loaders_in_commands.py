@@ -112,7 +112,7 @@ def test_a_model_that_takes_forward_receives_it(cli):
 def test_loaded_transforms_follow_the_seed_unless_the_function_sets_one(summary):
     def train(name, *more):
         run = "dataset=own", "dataset._target_=mine.load_noisy", "partition=iid", *SHORT
-        return summary(*run, *more, name=name)["params_sha256"]
+        return summary(*run, "dataset.stream=false", *more, name=name)["params_sha256"]
 
     assert train("a") == train("b")
     assert train("c", "+dataset.seed=5") == train("d", "+dataset.seed=5", "+dataset.stacks=true")

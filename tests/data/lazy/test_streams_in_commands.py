@@ -66,7 +66,8 @@ def read_metrics(folder):
         ),
         "strategy=mine.Mine dataset.validation_fraction=0.3 dataset.public_examples=2",
         "dataset.normalize=standard dtype=float64 dataset.limit=20 partition=iid dataset.folds=3"
-        " dataset.fold=1 dataset.validation_fraction=0.2 evaluate.clients=true",
+        " dataset.fold=1 dataset.validation_fraction=0.2 evaluate.clients=true"
+        " accept=[seen_examples]",
     ],
 )
 def test_a_streamed_folder_gives_the_loaded_run(summary, here, more):

@@ -157,3 +157,22 @@ def test_transforms_that_ignore_the_seed_are_refused():
 
     with pytest.raises(ValueError, match="example 0 of client 0 differs between two reads"):
         simulate(FEDAVG, [Unseeded(*TEST)], stream=True)
+
+
+@pytest.mark.parametrize("method", [FEDAVG, Method(0.2, 3)], ids=["slots", "method"])
+def test_random_transforms_are_streamed_by_default(method):
+    def train(noise, **given):
+        clients = [Noisy(x, y, noise) for x, y in draw_clients()]
+        return simulate(method, clients, **given).params
+
+    assert torch.equal(train(0.5), train(0.5, stream=True))
+    assert not torch.equal(train(0.5), train(0.5, stream=False))
+
+
+def test_a_run_that_has_loaded_its_transforms_continues_so(tmp_path):
+    def train(rounds, **given):
+        clients = [Noisy(x, y, 0.5) for x, y in draw_clients()]
+        return simulate(FEDAVG, clients, rounds=rounds, **given).params
+
+    train(1, stream=False, resume=tmp_path)
+    assert torch.equal(train(2, resume=tmp_path), train(2, stream=False))

@@ -83,10 +83,30 @@ def test_downloaded_shards_are_joined_by_class_name(hub, tmp_path):  # noqa: F81
     assert data.y_train.tolist() == [0, 1, 2, 1, 2]
 
 
-def test_missing_shards_are_named(tmp_path, caplog):
+def test_missing_shards_are_named(tmp_path):
     write_pets(tmp_path / "data/train-00001-of-00003.parquet", PETS)
-    huggingface(tmp_path, test_fraction=0)
-    assert "has only 1 of the 3 shards of data/train" in caplog.text
+    with pytest.raises(ValueError, match="has only 1 of the 3 shards of data/train"):
+        huggingface(tmp_path, test_fraction=0)
+
+
+@pytest.mark.parametrize(
+    ("card", "problem"),
+    [
+        ("dataset_info: {splits: [{name: train, num_examples: 8}]}", "4 of the 8 examples"),
+        (
+            "configs: [{config_name: default, data_files:"
+            " [{split: train, path: data/train*}, {split: test, path: data/test*}]}]",
+            "no file of the split test",
+        ),
+    ],
+)
+def test_an_interrupted_download_is_refused(hub, tmp_path, card, problem):  # noqa: F811
+    (write(tmp_path / "files", 50, ["train"]) / "README.md").write_text(f"---\n{card}\n---\n")
+    as_snapshot(hub.cache, REPO, tmp_path / "files")
+    with pytest.raises(ValueError, match=problem):
+        first_input()
+    with accept("partial_data"):
+        assert first_input() == 50
 
 
 WRITERS = {
@@ -161,5 +181,6 @@ def test_a_snapshot_of_shakespeare_equals_its_folder(hub, tmp_path):  # noqa: F8
 
 
 def test_shards_of_a_flower_labs_dataset_keep_their_class_numbers(tmp_path, caplog):
-    (table,) = load_folder_splits("femnist", write_shards(tmp_path), is_flwrlabs=True).values()
+    with accept("class_lists"):
+        (table,) = load_folder_splits("femnist", write_shards(tmp_path), is_flwrlabs=True).values()
     assert [*table["label"]] == [0, 1, 2, 0, 1] and "joined by class number" in caplog.text

@@ -159,8 +159,8 @@ def test_the_predictions_name_the_group_of_each_example(summary, settings):
 @pytest.mark.parametrize(("settings", "is_whole"), [("", True), ("dataset.group=false", False)])
 def test_a_site_holds_out_whole_persons(tmp_path, settings, is_whole):
     lab = Lab(tmp_path)
-    for name in lab.names:
-        write_visits(lab.table(name), patient_id=REPEATED)
+    for first, name in enumerate(lab.names):
+        write_visits(lab.table(name), first, patient_id=REPEATED)
     described = {name: describe_table(lab.table(name), "outcome") for name in lab.names}
     (lab.home / "columns.json").write_text(build_shared_preprocessing(described).to_json())
     clear_node_caches()

@@ -75,3 +75,7 @@ def test_a_target_that_may_not_have_classes_needs_a_task(read, values, reason):
     with pytest.raises(ValueError, match=f"{reason}.*dataset.task=classes"):
         read(label=values * 20)
     assert len(read({"task": "classes"}, label=values * 20).class_names) == 3
+
+
+def test_a_name_in_single_quotes_is_recognized(read):
+    assert read(**{"'OBS'": range(60)}).feature_names == ["dose"]

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.extended
 
 AB = "labeled(classes=['a', 'b'])"
 BA = "labeled(class_to_idx=dict(a=1, b=0))"
-SWAP = "class 'a' has the number 0 in site north, but 1 in site west"
+SWAP = "class 0 is 'a' in site north, but 'b' in site west"
 IMAGES = "Rows([(torch.rand(3, 4, 4), k % 2) for k in range(8)])"
 
 
@@ -39,7 +39,7 @@ def remove_schemas(lab):
 )
 def test_a_swap_is_refused_until_the_remedy_is_followed(lab, strategy):
     give(lab, AB, AB, BA)
-    with pytest.raises(NodesMissing, match=f"{SWAP}; let each site's function") as error:
+    with pytest.raises(NodesMissing, match=f"{SWAP}; .* let each site's function") as error:
         lab.run(f"rounds=1 strategy={strategy}")
     assert "classes.txt" not in str(error.value) and lab.rounds_done() == 0
     give(lab, AB, AB, "labeled((1,), class_to_idx=dict(b=1))")
@@ -61,7 +61,7 @@ def test_the_servers_folder_is_compared(lab):
     lab.configs["west"]["data"] = write_images(lab.home / "west/images")
     (lab.home / "west/images/classes.txt").write_text("b\na\n")
     test = write_images(lab.home / "server/test")
-    with pytest.raises(NodesMissing, match="server has the classes a, b, and site west has b, a"):
+    with pytest.raises(NodesMissing, match="'a' in the server, but 'b' in site west"):
         lab.run(f"rounds=1 dataset.test={test}")
     (lab.home / "server/test/classes.txt").write_text("b\na\n")
     lab.run(f"rounds=1 dataset.test={test}")
@@ -71,15 +71,15 @@ def test_the_servers_folder_is_compared(lab):
 
 
 @pytest.mark.parametrize(
-    ("late", "message", "count"),
-    [(BA, SWAP, 2), ("labeled(classes=['a', 'x'])", "but 'x' in site west", 3)],
+    ("late", "message"),
+    [(BA, SWAP), ("labeled(classes=['a', 'x'])", "but 'x' in site west")],
 )
-def test_a_late_site_is_compared(lab, caplog, late, message, count):
+def test_a_late_site_is_compared(lab, caplog, late, message):
     give(lab, AB, AB, late)
     lab.down = {"west"}
     lab.events[1] = lab.down.clear
     lab.run("rounds=2 runtime.min_nodes=2")
-    assert message in caplog.text and lab.answered() == [2, count]
+    assert message in caplog.text and lab.answered() == [2, 2]
 
 
 @pytest.mark.slow

@@ -114,5 +114,5 @@ def test_the_sets_of_a_function_must_number_their_classes_alike(tmp_path):
         "from torchvision import datasets, transforms\n"
         f"load = lambda: tuple(datasets.ImageFolder(f, transforms.ToTensor()) for f in {folders})"
     )
-    with pytest.raises(ValueError, match="class 0 is 'a' in the training set, but 'b' in the test"):
+    with pytest.raises(ValueError, match=r"class 0 is 'a' in the train set .* 'b' in the test"):
         on_nodes(1, [3, 5, 7], 3, own=f"{tmp_path}/own.py:load")

@@ -60,14 +60,14 @@ def test_a_logged_metric_is_quiet_and_changes_no_weight(kind, wrap, caplog):
 
 @pytest.mark.parametrize("kind", [fedavg, Method])
 def test_other_state_is_still_named(kind):
-    with pytest.warns(UserWarning, match=r"counter\.steps"):
+    with pytest.raises(ValueError, match=r"counter\.steps"):
         train(Logged(MulticlassAccuracy(3), count_step), kind)
 
 
 def test_a_running_mean_that_the_loss_reads_is_named():
     with pytest.raises(ValueError, match="keeps state"):
         train(Logged(adjust=divide_by_mean), fedavg)
-    with pytest.warns(UserWarning, match=r"model\.mean.* the working copy resets it"):
+    with pytest.raises(ValueError, match=r"model\.mean.* the working copy resets it"):
         train(Logged(adjust=divide_by_mean), Method)
 
 

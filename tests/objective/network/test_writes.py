@@ -91,16 +91,20 @@ def test_l2_applies_to_the_written_parameter():
     assert (train(model, l2=0.5).params - decayed.params).abs().max() < 1e-12
 
 
-def test_a_parameter_write_that_a_method_loses_is_named():
-    with pytest.warns(UserWarning, match="writes to the parameter weight, but such writes are"):
+def test_a_parameter_write_that_a_method_loses_is_refused():
+    with pytest.raises(ValueError, match="writes to the parameter weight, but such writes are"):
         train(plain.seeded(STORED["parameter by assignment"]), method=ditto)
 
 
-def test_a_buffer_write_after_the_trial_is_named_once():
+def test_a_buffer_write_after_the_trial_is_refused_with_a_checkpoint(tmp_path, caplog):
     model = plain.seeded(lambda: write_every(140, lambda m, h: m.shift.data.copy_(h[0])))
-    with pytest.warns(UserWarning, match="forward has changed the buffer shift") as caught:
-        train(model, rounds=1, steps=140)
-    assert len(caught) == 1
+    options = {"clients": CLIENTS[:1], "rounds": 4, "steps": 50, "resume": tmp_path}
+    with pytest.raises(ValueError, match="forward has changed the buffer shift"):
+        train(model, **options, checkpoint=fedlocal.Checkpointing(every=100))
+    assert len(fedlocal.read_checkpoint(tmp_path).history) == 2
+    with fedlocal.accept("model_state"):
+        assert train(model, rounds=1, steps=280).is_finished
+    assert caplog.text.count("forward has changed the buffer shift") == 1
 
 
 def test_a_frozen_parameter_is_refused_when_it_changes():
@@ -141,8 +145,10 @@ STATES = {
 
 
 @pytest.mark.parametrize("name", STATES)
-def test_state_in_an_attribute_is_named_and_not_traced(name):
-    with pytest.warns(UserWarning, match="forward changes the attribute state"):
+def test_state_in_an_attribute_is_refused_or_not_traced(name):
+    with pytest.raises(ValueError, match="forward changes the attribute state"):
+        train(plain.seeded(STATES[name]), rounds=1)
+    with fedlocal.accept("model_state"):
         result = train(plain.seeded(STATES[name]), rounds=1)
     assert "run eagerly; one client at a time: the model writes to state" in result.executor
 
@@ -157,8 +163,8 @@ class LastMean(nn.Linear):
         return super().forward(x)
 
 
-def test_an_attribute_that_only_evaluations_read_is_named():
-    with pytest.warns(UserWarning, match="forward changes the attribute mean"):
+def test_an_attribute_that_only_evaluations_read_is_refused():
+    with pytest.raises(ValueError, match="forward changes the attribute mean"):
         train(LastMean(4, 4).double())
 
 
@@ -169,7 +175,7 @@ def test_a_counter_counts_only_local_steps():
 
     model = plain.seeded(lambda: nn.Sequential(Writer(thaw, calls=0), nn.Linear(4, 4)))
     run = {"clients": CLIENTS[:1], "rounds": 1, "steps": 10}
-    with pytest.warns(UserWarning, match="attribute 0.calls"):
+    with fedlocal.accept("model_state"):
         assert_plain(train(model, **run), model, **run)
 
 
@@ -238,11 +244,10 @@ def test_weight_decay_of_an_unused_parameter_is_named():
         train(model, method=lambda *given: local_sgd(*given, weight_decay=0.5))
 
 
-def test_a_late_write_to_an_attribute_is_named():
+def test_a_late_write_to_an_attribute_is_refused():
     model = plain.seeded(lambda: write_every(5, lambda m, h: setattr(m, "gate", h[0])))
-    with pytest.warns(UserWarning, match="forward changes the attribute gate") as caught:
+    with pytest.raises(ValueError, match="forward changes the attribute gate"):
         train(model)
-    assert len(caught) == 1
 
 
 def test_a_branch_next_to_a_recurrent_layer_gets_no_warning():

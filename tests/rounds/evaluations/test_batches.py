@@ -37,7 +37,10 @@ def _seed():
 
 def run(kind, model, clients, rounds=1, **options):
     method = kind(lr=0.5, period=12)
-    return fedlocal.simulate(model.double(), clients, method, rounds, 8, runtime="loop", **options)
+    with fedlocal.accept("copied_targets"):
+        return fedlocal.simulate(
+            model.double(), clients, method, rounds, 8, runtime="loop", **options
+        )
 
 
 def record_sizes(kind, model, clients, **options):

@@ -134,7 +134,7 @@ class NumberedLab(Lab):
         self.model = "" if "texts" in form else "model=logistic"
         self.data = f"dataset=on_nodes K={len(names)} evaluate.clients=true lr=1e-3 {FORMS[form]}"
         if form == "groups":
-            columns = {"number": [-256, 256], "value": [0, 9]}
+            columns = {"day": [-256, 256], "value": [0, 9]}
             public = {"target": {"label": ["0", "1"]}, "columns": columns}
             (home / "public.json").write_text(json.dumps(public))
             self.data += f" dataset.preparation={home}/public.json"
@@ -156,7 +156,8 @@ class NumberedLab(Lab):
         folder = self.home / name
         if self.form in ("table", "groups"):
             data = self.table(name)
-            pd.DataFrame(rows).iloc[:, : 3 + (self.form == "groups")].to_csv(data, index=False)
+            table = pd.DataFrame(rows).rename(columns={"number": "day"})
+            table.iloc[:, : 3 + (self.form == "groups")].to_csv(data, index=False)
         elif self.form == "npz":
             data = folder / "rows.npz"
             np.savez(data, x=np.array(rows, float)[:, :2], y=np.array(rows)[:, 2])

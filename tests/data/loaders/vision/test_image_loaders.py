@@ -7,6 +7,7 @@ import pickle
 import re
 import struct
 import threading
+from concurrent.futures import ThreadPoolExecutor, wait
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import numpy as np
@@ -14,6 +15,7 @@ import pytest
 import torch
 
 from fedlocal.data import cifar10, cifar100, emnist, fashion_mnist, imagefolder, kmnist, mnist, svhn
+from fedlocal.data.loaders.download import lock_downloads
 from tests.support.real_data import find_real_data
 
 # A warning of a library on its first import is that library's affair, not the loaders'.
@@ -152,6 +154,16 @@ def test_mnist_download_is_torchvisions(tmp_path, monkeypatch):
     # Everything is there now: no second visit.
     monkeypatch.setattr(datasets.MNIST, "mirrors", [])
     assert torch.equal(mnist(tmp_path / "root", download=True).x_train, data.x_train)
+
+
+def test_a_job_waits_for_the_download_of_another(tmp_path, monkeypatch):
+    monkeypatch.setattr(datasets.MNIST, "mirrors", [])
+    with ThreadPoolExecutor() as pool:
+        with lock_downloads(tmp_path, may_download=True):
+            waiting = pool.submit(mnist, tmp_path, download=True)
+            assert wait([waiting], timeout=0.1).not_done
+            _, y = write_idx(tmp_path / "MNIST/raw")
+        assert waiting.result().y_train.tolist() == y.tolist()
 
 
 def test_failed_download_is_one_line(tmp_path, monkeypatch):

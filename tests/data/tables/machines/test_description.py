@@ -19,6 +19,7 @@ from fedlocal.data.tables.machines.agreement import (
 from fedlocal.data.tables.machines.description import read_table_statistics
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.data.tables.preparation import read_table_preprocessing
+from fedlocal.flower.deploy import command
 from fedlocal.migrations import FORMAT
 from tests.support.data.descriptions import describe_table
 
@@ -300,3 +301,25 @@ def test_a_description_of_format_3_is_joined_like_a_new_one(saved, tmp_path):
     file.write_text(json.dumps(stored | {"format": FORMAT + 1}))
     with pytest.raises(ValueError, match="was written by a later version"):
         read_table_statistics(file)
+
+
+def test_a_pattern_of_columns_needs_the_shape_of_the_inputs(tmp_path):
+    public = {"target": {"y": ["0", "1"]}, "columns": {"lab*": [0, 9]}}
+    (tmp_path / "public.json").write_text(json.dumps(public))
+    (tmp_path / "a.csv").write_text("lab_a,lab_b,y\n" + "1,2,0\n3,4,1\n" * 5)
+    shared = {"preparation": str(tmp_path / "public.json")}
+    with pytest.raises(ValueError, match=r"cannot count the columns of the pattern lab\*"):
+        on_nodes(1, **shared)
+    site = on_nodes(1, [2], 2, own=str(tmp_path / "a.csv"), **shared)
+    assert site.x_train.shape[1:] == (2,)
+
+
+def test_describe_accepts_a_deviation_by_its_flag(saved, capsys):
+    table = saved(pd.DataFrame({"x": np.arange(20) % 7, "y": ["Cat", "cat"] * 10}))
+    arguments = ["describe", str(table), "--target", "y"]
+    with pytest.raises(SystemExit, match="2"):
+        command.main(arguments)
+    assert "add --accept similar_names" in capsys.readouterr().err
+    with pytest.raises(SystemExit, match="0"):
+        command.main([*arguments, "--accept", "similar_names"])
+    assert '"Cat"' in capsys.readouterr().out
