@@ -64,7 +64,8 @@ def adopt_preprocessing(cfg: DictConfig) -> Adoption:
         if is_public or uses_differential_privacy(cfg):
             settings["dataset.preparation"] = str(path)
         elif cfg.dataset._target_ == _TABLE_LOADER:
-            table = replace(fitted, layouts={}).to_json()
+            source = f"{Path(cfg.dataset.path).name} (preprocessed as in {weights.parent.name})"
+            table = replace(fitted, layouts={}, source=source).to_json()
     for key, value in settings.items():
         group, _, name = key.partition(".")
         is_built_in = str(cfg[group]._target_).startswith("fedlocal.")
@@ -74,10 +75,10 @@ def adopt_preprocessing(cfg: DictConfig) -> Adoption:
 
 
 def _is_stated(cfg: DictConfig, key: str) -> bool:
-    """Return whether a key has a value other than null and `${fedlocal.default:...}`."""
+    """Return whether a key has a value other than null and `${default_size:...}`."""
     group, _, name = key.partition(".")
     settings: Any = OmegaConf.to_container(cfg[group])
-    return settings.get(name) is not None and "fedlocal.default:" not in str(settings[name])
+    return settings.get(name) is not None and "default_size:" not in str(settings[name])
 
 
 def _list_image_settings(cfg: DictConfig, path: Path) -> Iterator[tuple[str, Any]]:

@@ -73,8 +73,8 @@ RESOLVERS: dict[str, Callable[..., Any]] = {
     "ceil_div": lambda a, b: -(-a // max(b, 1)),
     # The same, as a default that a run with a goal replaces.
     "default_interval": lambda rounds, count: -(-rounds // count),
-    # A value that the run of the initial weights may replace.
-    "default": lambda value: value,
+    # A size of images that the run of the initial weights may replace.
+    "default_size": lambda size: size,
     "floor_div": lambda a, b: a // max(b, 1),
     "goal_metric": choose_default_goal_metric,
     "as_ending": format_folder_suffix,

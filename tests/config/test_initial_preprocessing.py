@@ -47,6 +47,8 @@ def test_other_columns_than_those_of_the_weights_are_refused(cli, trained):
     assert "has no input age" in cli(*SOUTH, "dataset.drop=[age]").refused
     south.rename(columns={"age": "bmi"}).to_csv("south.csv", index=False)
     assert "has no input age" in cli(*SOUTH).refused
+    south.assign(age=None).to_csv("south.csv", index=False)
+    assert "south.csv (preprocessed as in first)" in cli(*SOUTH).out
 
 
 def test_words_keep_their_indices(summary, here):

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from fedlocal.jobs.provenance import load_origin, save_origin
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.extended
 
@@ -55,3 +56,8 @@ def test_a_job_that_fails_is_told_with_its_reason(cli):
     given = "+base=0.1,-1", "lr=${base}", "rounds=1", "hydra.sweep.dir=sweep"
     outcome = cli("-m", *SMALL, *given)
     assert outcome.code == 2 and "job 1 (base=-1): lr must be positive" in outcome.err
+
+
+def test_option_files_call_resolvers_by_the_names_that_a_new_process_has():
+    texts = (file.read_text(encoding="utf-8") for file in (ROOT / "conf").rglob("*.yaml"))
+    assert not any("${fedlocal." in text for text in texts)

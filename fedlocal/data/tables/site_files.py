@@ -65,7 +65,7 @@ def refuse_held_out_clients(folder: Path, files: Sequence[Path]) -> None:
         refuse_deviation(
             "split_names",
             f"{folder}: each file is a client, so {format_name_list(held_out)} would be trained on;"
-            f" give single files as path=FILE and test=FILE. Otherwise {LAYOUTS}",
+            f" give single files as dataset.path and dataset.test. Otherwise {LAYOUTS}",
         )
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unicodedata import normalize
 
 import numpy as np
 
@@ -111,7 +112,7 @@ def _read_labels(column: Column) -> Column:
     """
     names = {cell: str(cell).strip() for cell in column.dropna().unique()}
     numbers: dict[Any, Any] = {
-        cell: parse_cell(name)
+        cell: parse_cell(normalize("NFKC", name))
         for cell, name in names.items()
         if not (is_missing(name) or (name in MISSING_WORDS and name != "None"))
     }

@@ -43,8 +43,9 @@ def find_header(
         header = True
     elif header is None and options.get("verbatim"):
         # Texts give no evidence. Without names, they follow the number of their class.
-        header = not (is_number_in_either_notation(first.cells[0]) or is_missing(first.cells[0]))
-        header = header or not any(is_number_in_either_notation(row.cells[0]) for row in rows)
+        has_numbers = any(_is_class_number(row.cells[0]) for row in rows)
+        is_example = _is_class_number(first.cells[0]) or is_missing(first.cells[0])
+        header = not (has_numbers and is_example)
     if header is None and (header := _is_header_row(first, below)) is None:
         doubt = f"cannot tell whether this line is the header or an example ({first})"
         cli_hint = "on the command line dataset.header=true or dataset.header=false"
@@ -114,6 +115,10 @@ def _select_data_rows(first_row: Row, rows: list[Row]) -> list[Row]:
             break
         rows = rows[:-1]
     return rows
+
+
+def _is_class_number(cell: str) -> bool:
+    return cell.isdecimal() or is_number_in_either_notation(cell)
 
 
 def _has_expected_name(row: Row, rows_below: list[Row], names: Collection[str]) -> bool:

@@ -257,3 +257,8 @@ def test_words_are_parted_as_the_vectors_were(tmp_path, words, expected):
     data = text_csv(rows, word_vectors=str(path), test_fraction=0)
     names = ["", "?", *words.split()]
     assert " ".join(names[token] for token in data.x_train[0] if token) == expected
+
+
+def test_a_full_width_digit_is_a_class_number(tmp_path):
+    (tmp_path / "a.csv").write_text("\uff11,a b\n2,b c\n1,a c\n", encoding="utf-8")
+    assert text_csv(tmp_path / "a.csv", 2, test_fraction=0).y_train.tolist() == [0, 1, 0]
