@@ -154,7 +154,7 @@ def _load_pretrained(name: str, revision: str | None, dtype: torch.dtype) -> tup
             read, has no causal architecture, or lacks some weights.
     """
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, AutoModelForCausalLM
-    from transformers.utils import cached_file
+    from transformers.utils.hub import cached_file
 
     folder = Path(name).expanduser()
     if (folder / "adapter_config.json").exists():

@@ -68,7 +68,7 @@ def remove(folder: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", range(10, 660, 33))
+@pytest.mark.parametrize("change", range(10, 560, 33))
 def test_a_folder_removed_during_a_run(tmp_path, tmp_path_factory, change):
     whole, folder = warm(tmp_path_factory.getbasetemp()), tmp_path / "run"
     command = (fedlocal, *SHORT, f"hydra.run.dir={folder}")

@@ -158,7 +158,8 @@ def _parse_texts(contents: list[bytes], num_features: int | None) -> Any:
     """Return the sparse inputs and the labels of each text, in turn."""
     from sklearn.datasets import load_svmlight_files
 
-    return load_svmlight_files([*map(BytesIO, contents)], n_features=num_features, dtype=np.float32)
+    options: dict[str, Any] = {"n_features": num_features, "dtype": np.float32}
+    return load_svmlight_files([*map(BytesIO, contents)], **options)
 
 
 def _locate_bad_line(files: list[Path], contents: list[bytes], num_features: int | None) -> str:
