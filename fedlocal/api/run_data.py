@@ -99,6 +99,8 @@ def open_run_datasets(
         if opener.is_eager and opener.has_drawn:
             seeded_sets.append("clients")
             opener.has_drawn = False
+        # Streamed sets of generated examples would share their draws, and so equal each other.
+        opener.stream = problem.stream
         opener.is_single = evaluate.batch_size == 1
         _warn_of_class_mismatch(problem)
         held_out = _concatenate_client_test_sets(problem.client_test, len(clients), opener, opened)

@@ -9,7 +9,7 @@
 
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -77,8 +77,8 @@ class DatasetOpener:
     examples are collated: read on demand, and passed on as their `collate_fn` returns them.
 
     Attributes:
-        stream: Whether to stream a `Dataset` of pairs instead of loading it. None streams
-            only training examples with random transforms.
+        stream: Whether to stream a `Dataset` of pairs instead of loading it. None becomes True
+            if the training examples have random transforms.
         workers: Number of processes that read lazy examples.
         seed: Fixes the transforms of loaded examples; None leaves the global generators alone.
         pixels: Normalization of uint8 images; None for other inputs.
@@ -131,7 +131,8 @@ class DatasetOpener:
             if self.stream is None and joined.is_random and not (joined.lazy or is_evaluated):
                 self.cleanup.close()
                 self.has_drawn = False
-                return replace(self, stream=True).open_datasets(datasets)
+                self.stream = True
+                return self.open_datasets(datasets)
         if wants_stream and joined.lazy is None:
             joined = joined._replace(lazy=self._concatenate_lazily(datasets))
         _warn_of_dataloader_deviations(datasets, joined, is_evaluated)
