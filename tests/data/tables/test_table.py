@@ -158,9 +158,7 @@ def test_names_of_records_are_no_classes(written):
 def test_train_and_test_files_are_no_clients(written):
     written(PATIENTS, "folder/train.csv")
     folder = written(PATIENTS, "folder/test.csv").parent
-    with pytest.raises(
-        ValueError, match=r"test\.csv would be trained on; give single files as path="
-    ):
+    with pytest.raises(ValueError, match=r"test\.csv would be trained on; give single files"):
         read_table(folder)
 
 
