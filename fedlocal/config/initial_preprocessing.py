@@ -30,7 +30,7 @@ _TABLE_LOADER = "fedlocal.data.csv"
 
 
 class Adoption(NamedTuple):
-    """What a run has taken from the run of its initial weights.
+    """The preprocessing that a run has taken from its initial weights, or has stated itself.
 
     Attributes:
         table: The fitted preprocessing of a table as JSON, unless a setting names it; else None.

@@ -64,7 +64,7 @@ def factorize_names(
 
 
 def fold_name(name: str) -> str:
-    """Return what the similar spellings of a name share: it has no case and no final period."""
+    """Return a name in lower case and without a final period, for comparisons."""
     return normalize("NFKC", name).strip().casefold().rstrip(".")
 
 
