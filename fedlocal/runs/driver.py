@@ -99,12 +99,16 @@ def drive_run(
 
 @contextmanager
 def _save_checkpoint_on_refusal(run: ActiveRun, saver: Callback) -> Iterator[None]:
-    """Save the completed rounds if the next one is refused. Ranks keep their last checkpoint."""
+    """Save the completed rounds if the next one is refused."""
     try:
         yield
     except Exception as error:
-        is_refusal = any(isinstance(one, DeviationRefused) for one in list_causes(error))
-        if is_refusal and isinstance(saver, Checkpoints) and run.progress.history:
+        if isinstance(run.trainer, RankTrainer):
+            # Ranks can only save together, so all of them must know of the refusal.
+            is_refusal = bool(run.trainer.refusals)
+        else:
+            is_refusal = any(isinstance(one, DeviationRefused) for one in list_causes(error))
+        if is_refusal and isinstance(saver, Checkpoints | RankCheckpoints) and run.progress.history:
             saver.save(Snapshot(run.trainer, run.progress))
         raise
 

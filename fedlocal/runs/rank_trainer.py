@@ -1,7 +1,9 @@
 """The trainer of one rank of a run with several processes."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property
+from itertools import chain
 from pathlib import Path
 from time import perf_counter
 from typing import cast
@@ -43,6 +45,7 @@ from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runtime.distributed import DistributedRunner, can_shard_clients
+from fedlocal.utils.deviations import DeviationRefused, defer_refusals
 
 
 class RankTrainer(SlotTrainer):
@@ -57,6 +60,7 @@ class RankTrainer(SlotTrainer):
         keeps_snapshots: Whether a callback on any rank may read or keep the states of a round.
         returns_results: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
         offload_folder: Folder to which client states are offloaded; None keeps them in memory.
+        refusals: The messages of all ranks that have refused the latest round.
     """
 
     def __init__(
@@ -72,14 +76,22 @@ class RankTrainer(SlotTrainer):
         self.flags = RoundFlags()
         self._shared_eager_reason = ""
         self._has_any_stopped_tracing = self.flags.add(self._has_stopped_tracing)
+        self.refusals: list[str] = []
 
     def run_round(
         self, sim: Simulation, progress: Progress, release: bool
     ) -> tuple[RunState, Row, RoundRecord]:
         can_release = release and not self.keeps_snapshots
         self._shared_eager_reason = get_eager_fallback_reason(progress.state)
-        state, row, record = super().run_round(sim, progress, can_release)
+        # A rank that refuses completes the round, so that all can save the states from before it.
+        own_refusals: list[str] = []
+        may_refuse = sim.objective.writes.needs_watch
+        with defer_refusals(own_refusals) if may_refuse else nullcontext():
+            state, row, record = super().run_round(sim, progress, can_release)
         self.flags.receive(self.ranks)
+        if may_refuse and any(self.ranks.start_max([len(own_refusals)])()):
+            self.refusals = [*chain.from_iterable(all_gather_values(own_refusals))]
+            raise DeviationRefused(self.refusals[0])
         if self._may_have_fine_tuned(state):
             # These steps come after the flags were sent, and can stop the tracing too.
             self.flags.receive(self.ranks)

@@ -17,6 +17,7 @@ DEVIATIONS = (
 )  # fmt: skip
 
 _accepted = ContextVar("accepted_deviations", default=frozenset[str]())
+_deferred = ContextVar[list[str] | None]("deferred_refusals", default=None)
 
 
 class DeviationRefused(ValueError):
@@ -50,6 +51,16 @@ def accept(*names: str) -> Iterator[None]:
         _accepted.reset(token)
 
 
+@contextmanager
+def defer_refusals(messages: list[str]) -> Iterator[None]:
+    """Append the refusals of a `with` block to `messages`; the caller must raise them later."""
+    token = _deferred.set(messages)
+    try:
+        yield
+    finally:
+        _deferred.reset(token)
+
+
 def is_accepted(name: str) -> bool:
     """Return whether the user has accepted a deviation."""
     assert name in DEVIATIONS
@@ -58,9 +69,13 @@ def is_accepted(name: str) -> bool:
 
 def refuse_deviation(name: str, problem: str) -> None:
     """Raise DeviationRefused with a problem and its remedy, or warn if `name` is accepted."""
-    if not is_accepted(name):
-        raise DeviationRefused(
-            f"{problem}. If this is intended, set accept=[{name}], or in Python use `with"
-            f" fedlocal.accept({name!r}):`"
-        )
-    log.warning("%s (accepted)", problem)
+    if is_accepted(name):
+        log.warning("%s (accepted)", problem)
+        return
+    message = (
+        f"{problem}. If this is intended, set accept=[{name}], or in Python use `with"
+        f" fedlocal.accept({name!r}):`"
+    )
+    if (deferred := _deferred.get()) is None:
+        raise DeviationRefused(message)
+    deferred.append(message)

@@ -12,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.nn import functional as F
 
 import fedlocal
 import strategies as s
@@ -28,7 +29,7 @@ from fedlocal.runs import rank_start
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runs.warnings_file import read_warnings
-from fedlocal.runtime import Loop
+from fedlocal.runtime import Distributed, Loop
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.mixing import MeanOfNoisyChanges, Median, PrivateMean
 from fedlocal.slots.period import Epochs
@@ -50,6 +51,8 @@ from tests.support.runtime.rank_runs import (
     simulate,
 )
 from tests.support.strategies_in_conf import NAMES, strategy_of
+from tests.support.usercode import plain
+from tests.support.usercode.writers import Writer, make_clients
 
 pytestmark = pytest.mark.integration
 CPU = torch.device("cpu")
@@ -349,6 +352,35 @@ def warn_on_each_rank():
 def test_the_folder_of_rank_0_gets_the_warnings_of_all_ranks(tmp_path):
     on_ranks(2, tmp_path, warn_on_each_rank)
     assert [*read_warnings(tmp_path / "host0/run")] == ["of rank 0", "of rank 1"]
+
+
+def write_late_on_rank_one(layer, h):
+    layer.count += 1
+    if layer.count == 140 and dist.get_rank() == 1:
+        layer.shift.data.copy_(h[0].detach())
+
+
+def observe_refusal():
+    def train(rounds, **options):
+        model = plain.seeded(lambda: Writer(write_late_on_rank_one))
+        return fedlocal.simulate(
+            model, make_clients(), s.scaffold(0.01, 50), rounds, plain.BATCH, F.cross_entropy,
+            runtime=Distributed(Loop(), timeout_seconds=60), device="cpu", **options,
+        )  # fmt: skip
+
+    with pytest.raises(ValueError, match="forward has changed the buffer shift"):
+        train(4, resume="refused", checkpoint=Checkpointing(every=100))
+    train(2, resume="whole", checkpoint=Checkpointing(every=2))
+
+
+def test_a_refusal_on_one_rank_saves_the_completed_rounds_of_all(tmp_path):
+    on_ranks(2, tmp_path, observe_refusal)
+    refused = load_checkpoint(tmp_path / "host0/refused/checkpoint", CPU)
+    whole = load_checkpoint(tmp_path / "host0/whole/checkpoint", CPU)
+    assert len(refused.progress.history) == 2
+    for part in (lambda state: state.server.anchor, lambda state: state.clients.everyone()):
+        stored = [[*leaves(part(one.progress.state))] for one in (refused, whole)]
+        torch.testing.assert_close(*stored, rtol=0, atol=0)
 
 
 def test_a_partial_table_refuses_the_states_of_other_ranks():

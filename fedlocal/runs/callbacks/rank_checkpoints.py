@@ -49,9 +49,14 @@ class RankCheckpoints(Callback):
         self._next_round = run.round + 1
         signal = self._get_signal()
         saves_end = self._has_schedule() and has_ended_with_budget(run)
-        if self._is_due() or saves_end or (signal and self._has_folder()):
+        if self._is_due() or saves_end or signal:
+            self.save(run)
+        if signal:
+            self.signals.append(signal)
+
+    def save(self, run: Snapshot) -> None:
+        """Write a checkpoint now, if the run has a folder; all ranks must call this together."""
+        if self._has_folder():
             checkpoint_folder = None if self._folder is None else self._folder / CHECKPOINT
             self._trainer.save(run.compact_progress, checkpoint_folder)
             self._timer.restart()
-        if signal:
-            self.signals.append(signal)
