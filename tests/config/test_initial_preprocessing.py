@@ -45,6 +45,9 @@ def test_other_columns_than_those_of_the_weights_are_refused(cli, trained):
     south.assign(old=south.age > 70).to_csv("south.csv", index=False)
     assert "the target is old, but ill in" in cli(*SOUTH, "dataset.target=old").refused
     assert "has no input age" in cli(*SOUTH, "dataset.drop=[age]").refused
+    chosen = *SOUTH, "dataset.target=ill"
+    assert "left out: old (is no input of the weights)" in cli(*chosen).out
+    assert "trained without this column" in cli(*chosen, "dataset.keep=[old]").refused
     south.rename(columns={"age": "bmi"}).to_csv("south.csv", index=False)
     assert "has no input age" in cli(*SOUTH).refused
     south.assign(age=None).to_csv("south.csv", index=False)

@@ -216,7 +216,8 @@ def _check_repeatable(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> No
         raise ValueError(
             "two calls of the model and the loss on the same batch give different outcomes with"
             " the same parameters and buffers: the model or the loss keeps state; a model may"
-            " keep state in a buffer, and a loss must keep none"
+            " keep state in a buffer, and a loss must keep none; pass such a tensor of the model to"
+            " register_buffer"
         )
 
 

@@ -101,7 +101,8 @@ def drop_non_data_rows(
         while len(rows) > 1 and len(labels) != options.get(kind):
             if kind not in options and not guess(rows):
                 break
-            labels.append(clean_text(rows.iloc[-1].dropna().iloc[0])[:40])
+            cells = [*map(clean_text, rows.iloc[-1].dropna())]
+            labels.append(next(filter(is_summary_row_label, cells), cells[0])[:40])
             rows = rows.iloc[:-1]
     below, totals = trailing.values()
     notes = [

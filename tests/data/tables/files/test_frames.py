@@ -268,7 +268,7 @@ def test_excel_with_notes_on_the_first_sheet(tmp_path):
         ("id,pay,ill\n1,1500,1\n2,2500,0\nTotal,4000,\n,,\nSource: Ann,,\n", 2, "Total"),
         ("town,pay,ill\nBern,1,1\nGenf,2,0\nSumme,3,\nMittelwert,1.5,\n", 2, "Summe"),
         ("town,pay,ill\nBern,1500,1\nGenf,2500,0\nTotal,4000,1\n", 2, "Total"),
-        ("pay,town,ill\n1500,Bern,1\n2500,Genf,0\n2000,Mean,0.5\n", 2, "2000"),
+        ("pay,town,ill\n1500,Bern,1\n2500,Genf,0\n2000,Mean,0.5\n", 2, "Mean"),
         # An effect may be total.
         ("effect,pay,ill\ntotal,1500,1\nnone,2500,0\ntotal,4000,\n", 3, ""),
         ("kind,pay,ill\nmean,1500,1\nmean,2500,0\nmean,4000,1\n", 3, ""),
