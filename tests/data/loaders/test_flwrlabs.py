@@ -10,6 +10,7 @@ import torch
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
+from fedlocal.config.errors import ConfigError
 from fedlocal.data import femnist, shakespeare
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from tests.support.data.hub import (
@@ -183,7 +184,11 @@ def test_a_run_on_shakespeare_equals_one_on_leaf_files(summary, here, plays):
         ("partition=iid K=2 evaluate.clients=true", "evaluate.clients"),
     ],
 )
-def test_random_windows_of_shakespeare_get_a_warning(plays, caplog, given, key):
-    build(compose(f"dataset=shakespeare dataset.path={plays} model=text_cnn {given}").cfg)
+def test_random_windows_of_shakespeare_must_be_accepted(plays, caplog, given, key):
+    line = f"dataset=shakespeare dataset.path={plays} model=text_cnn {given}"
+    if key:
+        with pytest.raises(ConfigError, match=f"^{key} holds out random windows"):
+            build(compose(line).cfg)
+    build(compose(f"{line} accept=[seen_examples]").cfg)
     warned = [line.split()[0] for line in caplog.messages if "overlap the training" in line]
     assert warned == [key] * bool(key)
