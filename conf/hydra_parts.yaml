@@ -5,8 +5,3 @@ defaults:
   - override /hydra/launcher: local
   - override /hydra/job_logging: stdout
   - override /hydra/hydra_logging: none
-
-hydra:
-  callbacks:
-    stored_conf:
-      _target_: fedlocal.cli.sweep_conf.SweepConf

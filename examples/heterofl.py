@@ -2,7 +2,7 @@
 # Needs no extras.
 #
 #   fedlocal strategy=examples.heterofl.HeteroFL rounds=20 \
-#       model=own model._target_=examples.heterofl.Net
+#       model=examples.heterofl.Net
 
 import math
 

@@ -3,7 +3,7 @@
 # Needs no extras.
 #
 #   python examples/toy_data.py images
-#   fedlocal dataset=own dataset._target_=examples.image_folder.load \
+#   fedlocal dataset=examples.image_folder.load \
 #       +dataset.path=data/toy/images +dataset.size=8 model=cnn K=4 partition.alpha=1 \
 #       batch_size=16 rounds=8 evaluate.every=4 evaluate.train_examples=200
 

@@ -2,7 +2,7 @@
 # Needs the package lightning.
 #
 #   fedlocal strategy=examples.lightning_method.WithLightning \
-#       model=own model._target_=examples.lightning_method.Classifier \
+#       model=examples.lightning_method.Classifier \
 #       K=4 partition.alpha=1 period=epochs lr=0.01 rounds=5
 
 import logging

@@ -4,7 +4,7 @@
 # Needs no extras.
 #
 #   python examples/toy_data.py scans
-#   fedlocal dataset=own dataset._target_=examples.site_loader.load K=3 partition=iid rounds=20
+#   fedlocal dataset=examples.site_loader.load K=3 partition=iid rounds=20
 
 from pathlib import Path
 

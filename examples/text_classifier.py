@@ -4,9 +4,9 @@
 # Needs the extras language and flwr-datasets.
 #
 #   python examples/toy_data.py reviews
-#   fedlocal dataset=own dataset._target_=examples.text_classifier.load \
+#   fedlocal dataset=examples.text_classifier.load \
 #       +dataset.path=data/toy/reviews/reviews.csv +dataset.name=data/toy/reviews/model \
-#       model=own model._target_=examples.text_classifier.build +model.name=data/toy/reviews/model \
+#       model=examples.text_classifier.build +model.name=data/toy/reviews/model \
 #       model.forward=examples.text_classifier.classify \
 #       strategy=fedavg K=4 partition.alpha=1 batch_size=16 lr=0.1 rounds=12
 

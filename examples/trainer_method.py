@@ -3,9 +3,9 @@
 #
 #   python examples/toy_data.py reviews
 #   fedlocal strategy=examples.trainer_method.WithTrainer \
-#       dataset=own dataset._target_=examples.text_classifier.load \
+#       dataset=examples.text_classifier.load \
 #       +dataset.path=data/toy/reviews/reviews.csv +dataset.name=data/toy/reviews/model \
-#       model=own model._target_=examples.text_classifier.build +model.name=data/toy/reviews/model \
+#       model=examples.text_classifier.build +model.name=data/toy/reviews/model \
 #       model.forward=examples.text_classifier.classify \
 #       K=2 partition.alpha=1 batch_size=16 lr=0.003 rounds=3
 

@@ -1,4 +1,4 @@
-"""The Hydra plugin for programs that initialize Hydra with fedlocal's configuration themselves."""
+"""The Hydra plugin that lets `OptionSource` serve fedlocal's configuration."""
 
 from importlib.util import find_spec
 from pathlib import Path
@@ -10,15 +10,15 @@ _CONF = Path(__file__).resolve().parents[1] / "conf"
 
 
 class ConfDetector(SearchPathPlugin):
-    """Extends Hydra if the primary configuration is fedlocal's, and for no other application."""
+    """Replaces the folder conf/ by fedlocal's source of files, and leaves other programs alone."""
 
     def manipulate_search_path(self, search_path: ConfigSearchPath) -> None:
-        """Extend Hydra if fedlocal's conf/ is the main path; runs before the loader is created."""
-        entries = (one.path for one in search_path.get_path() if one.provider == "main")
-        if any(map(_is_bundled_conf, entries)):
-            from fedlocal.config.hydra_state import extend_hydra
+        for entry in search_path.get_path():
+            if entry.provider == "main" and _is_bundled_conf(entry.path):
+                from fedlocal.config.hydra_state import extend_hydra
 
-            extend_hydra()
+                extend_hydra()
+                entry.path = "fedlocal://"
 
 
 def _is_bundled_conf(entry: str) -> bool:

@@ -8,10 +8,8 @@ from math import ceil
 from typing import Any
 
 from hydra.core.utils import JobReturn, run_job, setup_globals
-from hydra.errors import HydraException
 from hydra.types import HydraContext
 from omegaconf import DictConfig, open_dict
-from omegaconf.errors import OmegaConfBaseException
 
 from hydra_plugins.fedlocal_sweeps import Job, LocalLauncher
 
@@ -61,13 +59,14 @@ class StackedLauncher(LocalLauncher):
     ) -> JobReturn:
         """Compose and run one job with Hydra's callbacks; `signals` collects deferred signals."""
         from fedlocal.cli.hydra_job import prepare_job_with_error_handling
+        from fedlocal.config.errors import COMPOSITION_ERRORS
 
         assert self.hydra_context is not None and self.config is not None
         loader = self.hydra_context.config_loader
         callbacks = self.hydra_context.callbacks
         try:
             config = loader.load_sweep_config(self.config, list(overrides))
-        except (HydraException, OmegaConfBaseException) as error:
+        except COMPOSITION_ERRORS as error:
             return self.skip_invalid_job((number, overrides), error)
         with open_dict(config):
             config.hydra.job.id = config.hydra.job.num = number

@@ -35,7 +35,6 @@ pytest_plugins = ["tests.support.commands", "tests.support.devices", "tests.supp
 
 from fedlocal.utils.run_warnings import pop_pre_run_warnings
 from tests.support.choices import thin_cross_products
-from tests.support.shortcuts.composed_once import compose_once
 from tests.support.shortcuts.hydra_shortcuts import install_shortcuts
 from tests.support.shortcuts.omegaconf_shortcuts import install_node_shortcuts
 from tests.support.shortcuts.tried_once import try_once
@@ -58,7 +57,6 @@ BOTH_TIERS = "not slow and not integration"
 # The default, which pyproject.toml sets.
 FIRST_TIER = f"{BOTH_TIERS} and not extended"
 
-compose_once()
 install_shortcuts()
 install_node_shortcuts()
 try_once()

@@ -7,18 +7,16 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.cli.sweep_jobs import Job
-from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baseline_settings import Settings, TrainingSetup, rescale_lr_schedule
-from fedlocal.config.baselines import (
-    LENGTH_KEYS,
-    MATCHED_JOBS,
-    SCHEDULE_KEYS,
-    is_under_any_key,
-    override_key,
-)
+from fedlocal.config.baselines import LENGTH_KEYS, MATCHED_JOBS, SCHEDULE_KEYS
 from fedlocal.config.epoch_steps import list_steps_per_round
 from fedlocal.config.named_clients import temporary_default_client_count
-from fedlocal.config.natural_partition import get_unresolved_job_overrides
+from fedlocal.config.overrides import (
+    format_override_value,
+    is_under_any_key,
+    list_overrides,
+    override_key,
+)
 from fedlocal.config.schedule_horizon import count_planned_rounds, fit_default_horizon
 from fedlocal.config.unused_settings import find_unused_lr_and_step_settings
 from fedlocal.slots.period import Epochs
@@ -43,7 +41,7 @@ def is_measured_in_epochs(job: TrainingSetup) -> bool:
 
 def needs_plan(job: TrainingSetup) -> bool:
     """Return whether epochs or stated rounds, also of one strategy, decide the job's steps."""
-    return has_rounds_override(get_unresolved_job_overrides(job.cfg)) or is_measured_in_epochs(job)
+    return has_rounds_override(list_overrides(job.cfg)) or is_measured_in_epochs(job)
 
 
 def plan_length(job: TrainingSetup) -> TrainingSetup:
@@ -141,7 +139,7 @@ def _describe_length(job: TrainingSetup) -> list[str]:
     cfg = deepcopy(job.cfg)
     has_epochs = is_measured_in_epochs(job)
     deciding_keys = LENGTH_KEYS + _EPOCH_KEYS * has_epochs
-    stated = map(override_key, get_unresolved_job_overrides(cfg))
+    stated = map(override_key, list_overrides(cfg))
     keys = [key for key in stated if is_under_any_key(key, deciding_keys)]
     unused = find_unused_lr_and_step_settings(cfg)
     with temporary_default_client_count(cfg):

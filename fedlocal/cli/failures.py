@@ -28,7 +28,10 @@ from fedlocal.utils.run_layout import (
     SUMMARY,
     SWEEP,
 )
+from fedlocal.utils.run_warnings import WarningLog
 
+# Warnings about the command line, which concern all of its jobs.
+COMMAND_WARNINGS = WarningLog()
 # Files that are written before a job starts.
 STARTUP_FILES = (HYDRA_RECORDS, SWEEP, STORED_CONF, FAILED)
 
@@ -65,7 +68,8 @@ def handle_job_failure(hydra_config: Any, error: Exception) -> int:
     # A note of several lines is the traceback of another process.
     notes = [note for note in getattr(error, "__notes__", ()) if "\n" not in note]
     # Keep the sweep's folder: other jobs need it, and in a search it may be empty.
-    sweep = Path(hydra_config.sweep.dir) if hydra_config.mode == RunMode.MULTIRUN else None
+    is_sweep = hydra_config.mode == RunMode.MULTIRUN
+    sweep = Path(hydra_config.runtime.cwd, hydra_config.sweep.dir) if is_sweep else None
     if is_out_of_memory(error):
         remove_unused_folder(Path(hydra_config.runtime.output_dir), sweep)
         # Before the rounds nothing else is large.
@@ -84,15 +88,15 @@ def handle_job_failure(hydra_config: Any, error: Exception) -> int:
     elif not isinstance(error, Diverged | RankError):
         print_traceback(error)
         reason = "; ".join([f"{type(error).__name__}: {format_error_line(error)}", *notes])
-        if hydra_config.mode != RunMode.MULTIRUN:
+        if sweep is None:
             _write_error_file(Path(hydra_config.runtime.output_dir), reason)
             return code
     if code == 1:
         _write_error_file(Path(hydra_config.runtime.output_dir), reason)
-    if hydra_config.mode == RunMode.MULTIRUN:
-        folder = str(hydra_config.sweep.subdir)
-        number = int(folder) if folder.isdecimal() else hydra_config.job.num
-        record_failed_job(hydra_config.sweep.dir, number, hydra_config.overrides.task, code, reason)
+    if sweep is not None:
+        record_failed_job(
+            str(sweep), hydra_config.job.num, hydra_config.overrides.task, code, reason
+        )
     else:
         print_notice(reason)
     return code

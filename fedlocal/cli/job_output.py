@@ -69,6 +69,7 @@ def print_result(
     sweep_name: str | None,
     history: list[Row],
     was_finished: bool,
+    progress: str,
 ) -> str:
     """Print a job's final metrics, and return the run's name as it was printed.
 
@@ -81,6 +82,7 @@ def print_result(
         sweep_name: Name of its sweep, if any.
         history: Its rows of metrics.
         was_finished: Whether the run was finished before this command.
+        progress: The place of the job in its sweep, which ends the line.
     """
     name = run_metadata["name"]
     summary = read_stored("summary", folder / SUMMARY)
@@ -116,7 +118,7 @@ def print_result(
     print(
         escape_control_characters(
             f"{name}  {selected}{format_round_metrics(row)}  {format_round_speed(row)}{spent}"
-            f" -> {folder}{note}"
+            f" -> {folder}{note}{progress}"
         )
     )
     return name

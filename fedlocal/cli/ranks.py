@@ -4,10 +4,10 @@ torch is imported only by a command that has several processes.
 """
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
@@ -27,6 +27,8 @@ from fedlocal.utils.run_layout import HYDRA_RECORDS, SWEEP
 
 # Connection timeout of a task that lacks the folder of `resume=`, and may be an independent run.
 GUESS_SECONDS = 120.0
+
+_Result = TypeVar("_Result")
 
 
 def is_distributed(cfg: Any) -> bool:
@@ -93,7 +95,6 @@ def _broadcast_resume_arguments(command_line: list[str], may_be_standalone: bool
             run is distributed. It then uses a shorter timeout, and reports the missing folder if it
             cannot connect.
     """
-    from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
     from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, join_process_group
 
     try:
@@ -102,16 +103,7 @@ def _broadcast_resume_arguments(command_line: list[str], may_be_standalone: bool
         if may_be_standalone:
             expand_resume_argument(command_line)
         raise
-    arguments = list[str]()
-    refusal = ""
-    if get_rank() == 0:
-        try:
-            arguments = expand_resume_argument(command_line)
-        except (ConfigError, ValueError, OSError) as error:
-            refusal = format_error_line(error)
-    arguments, cwd, refusal = broadcast_from_rank_zero((arguments, os.getcwd(), refusal))
-    if refusal:
-        raise ConfigError(refusal)
+    arguments, cwd = _call_on_rank_zero(lambda: (expand_resume_argument(command_line), os.getcwd()))
     if Path(cwd).is_dir():
         os.chdir(cwd)
     # For example a folder for `spill` on this host.
@@ -120,20 +112,25 @@ def _broadcast_resume_arguments(command_line: list[str], may_be_standalone: bool
     ]
 
 
-def broadcast_restored_settings(
-    cfg: DictConfig, original_config: Mapping[str, Any], preprocessing: str | None
-) -> str | None:
-    """Give all ranks a resumed run's settings, and return its table preprocessing.
-
-    Rank 0 has restored both from the run's folder.
-
-    Args:
-        cfg: This rank's configuration, in which only the restored keys are changed, in place.
-        original_config: The configuration, with interpolations unresolved, before anything was
-            restored.
-        preprocessing: On rank 0, the resumed run's table preprocessing as JSON, if any.
-    """
+def _call_on_rank_zero(read: Callable[[], _Result]) -> _Result:
+    """Give all ranks the result of a call on rank 0, or raise its refusal on all of them."""
     from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
+
+    result: Any = None
+    refusal = ""
+    if get_rank() == 0:
+        try:
+            result = read()
+        except (ConfigError, ValueError, OSError) as error:
+            refusal = format_error_line(error)
+    result, refusal = broadcast_from_rank_zero((result, refusal))
+    if refusal:
+        raise ConfigError(refusal)
+    return result
+
+
+def broadcast_restored_settings(cfg: DictConfig, restore: Callable[[], _Result]) -> _Result:
+    """Give all ranks the changes that `restore` makes to `cfg` on rank 0, and return its result."""
     from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, join_process_group
 
     seconds = OmegaConf.select(cfg, "runtime.timeout_seconds")
@@ -141,14 +138,17 @@ def broadcast_restored_settings(
         join_process_group(seconds if isinstance(seconds, int | float) else TIMEOUT_SECONDS)
     except ValueError as error:
         raise ConfigError(str(error)) from error
-    after: Any = OmegaConf.to_container(cfg, resolve=False)
-    original_config, after, preprocessing = broadcast_from_rank_zero(
-        (original_config, after, preprocessing)
-    )
+
+    def record_changes() -> tuple[Any, _Result, Any]:
+        before = OmegaConf.to_container(cfg)
+        result = restore()
+        return before, result, OmegaConf.to_container(cfg)
+
+    before, result, after = _call_on_rank_zero(record_changes)
     if get_rank():
         with open_dict(cfg):
-            _apply_config_changes(cfg, original_config, after)
-    return preprocessing
+            _apply_config_changes(cfg, before, after)
+    return result
 
 
 def _apply_config_changes(

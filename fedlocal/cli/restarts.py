@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from hashlib import sha256
 from pathlib import Path
 
-from fedlocal.config.arguments import quote_for_hydra
+from fedlocal.config.overrides import quote_for_hydra
 from fedlocal.utils.run_warnings import print_warning
 
 RUN_DIR_PREFIX = "hydra.run.dir="

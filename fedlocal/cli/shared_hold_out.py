@@ -6,9 +6,8 @@ from typing import Any, NamedTuple
 from omegaconf import DictConfig
 
 from fedlocal.cli.sweep_jobs import Composer, Job
-from fedlocal.config.arguments import select_value
-from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import instantiate_group
+from fedlocal.config.overrides import override_key, select_value
 from fedlocal.config.target_lookup import locate_target
 
 _CLIENTS, _METRIC = "evaluate.clients", "goal.metric"

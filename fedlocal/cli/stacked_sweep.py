@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, cast
 
 from fedlocal.config.job import Job
+from fedlocal.config.key_roles import Role, list_keys
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Vmapped
@@ -15,13 +16,6 @@ from fedlocal.runtime.stacked.batcher import SweepBatcher
 from fedlocal.runtime.stacked.scheduling import T, run_in_lockstep
 from fedlocal.tracking.wandb_sharing import activate_current_run
 from fedlocal.utils.interrupt import Interrupted
-
-# A batch computes the local steps of all its runs with the objective of the first one. Every
-# top-level key that changes the objective or its execution must therefore be the same.
-MUST_MATCH = (
-    "model", "loss", "dataset", "augment", "precision", "clip_norm", "dtype", "device", "runtime",
-    "accumulate",
-)  # fmt: skip
 
 
 def enable_cross_job_batching(job: Job, config: Mapping[str, Any], folder_name: str) -> Job:
@@ -38,7 +32,9 @@ def enable_cross_job_batching(job: Job, config: Mapping[str, Any], folder_name: 
     # Workers read ahead for one streamed run at a time.
     if not isinstance(runtime := sim.runtime, Vmapped) or isinstance(sim.clients.x, StreamedInputs):
         return job
-    key = {name: json.dumps(config.get(name), sort_keys=True, default=str) for name in MUST_MATCH}
+    # A batch computes the local steps of all its runs with the objective of the first one.
+    shared = list_keys(Role.STACKED)
+    key = {name: json.dumps(config.get(name), sort_keys=True, default=str) for name in shared}
     # The noise may follow from the number of rounds, so equal settings do not suffice.
     key["privacy"] = repr(sim.objective.private)
     batched = BatchedRuntime(runtime, sim.objective, key, folder_name)

@@ -1,37 +1,32 @@
 """Give each key of a grid sweep to the swept options that have it."""
 
+import re
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
-from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
-from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal.cli.libraries import import_libraries_and_freeze_gc
 from fedlocal.cli.sweep_jobs import Job
-from fedlocal.config.baselines import override_key
-from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES, ConfigError
-from fedlocal.config.missing_keys import (
-    ComposeFunction,
-    compose_skipping_unknown_keys,
-    get_dropped_experiment_keys,
-    get_top_level_config_group,
-    is_plain_dotted_override,
-)
+from fedlocal.config.composer import compose_run, read_notes
+from fedlocal.config.errors import COMPOSITION_ERRORS, ConfigError
+from fedlocal.config.known_keys import BUILTIN_TARGET_PREFIXES, read_top_level_names
+from fedlocal.config.overrides import flatten_unresolved, list_overrides, override_key
 from fedlocal.config.per_strategy import (
     parse_strategy_setting,
     select_strategy_overrides,
 )
 from fedlocal.utils.escaping import is_number
-from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.run_warnings import silence_warnings
 from fedlocal.utils.spelling import to_stored_spelling
 
 # The overrides of a job that decide which keys it has.
 Options = tuple[str, ...]
-_COMPOSITION_ERRORS = (HydraException, OmegaConfBaseException, ValueError)
+# An override of a nested key without a `+` or `~`, as in `model.hidden=8`.
+_NESTED = re.compile(r"(?!hydra\.|per_strategy\.)(\w+@)?\w+(\.\w+)+=")
+_TARGET = re.compile(r"\+{0,2}(\w+)(\.own)?\._target_=")
 
 
 @dataclass
@@ -44,14 +39,12 @@ class _JobKeys:
         known: All keys that these jobs have.
         given: The keys that their overrides set.
         missing: The keys that the command or the experiment sets, and that they do not have.
-        unlisted: Keys that are set and that the user's `_target_` accepts, but no YAML file has.
         error: The reason why the jobs cannot be composed, even without the missing keys.
     """
 
     known: set[str] = field(default_factory=set)
     given: set[str] = field(default_factory=set)
     missing: set[str] = field(default_factory=set)
-    unlisted: set[str] = field(default_factory=set)
     error: Exception | None = None
 
     def has(self, key: str) -> bool:
@@ -69,6 +62,38 @@ def may_select_config_group_option(override: str) -> bool:
     return key.endswith("._target_") or ("." not in key.partition("@")[0] and not is_number(value))
 
 
+def drop_target_from_builtin_jobs(jobs: Sequence[list[str]]) -> list[list[str]]:
+    """Give the `_target_` of a swept group only to its option `own`; return the distinct jobs.
+
+    Otherwise the same object would run under several names.
+
+    Raises:
+        ValueError: No job chooses `own`.
+
+    >>> target = "loss._target_=mine.f"
+    >>> drop_target_from_builtin_jobs([["loss=mse", target], ["loss=own", target]])
+    [['loss=mse'], ['loss=own', 'loss._target_=mine.f']]
+    """
+    overrides = dict.fromkeys(one for job in jobs for one in job)
+    # The choices of `own` that admit each target. A run may have several metrics, as a list.
+    admitted = dict[str, set[str]]()
+    for target, found in ((one, _TARGET.match(one)) for one in overrides):
+        choices = [one for one in overrides if found and one.startswith(f"{found[1]}=")]
+        if found and found[1] in read_top_level_names()[1] and len(choices) > 1:
+            admitted[target] = {one for one in choices if re.search(r"\bown\b", one)}
+            if not admitted[target]:
+                options = ",".join(sorted(one.partition("=")[2] for one in choices))
+                raise ValueError(
+                    f"{target} would replace each of {found[1]}={options}; write"
+                    f" {found[1]}={options},{target.partition('=')[2]}"
+                )
+    routed = (
+        tuple(one for one in job if one not in admitted or not admitted[one].isdisjoint(job))
+        for job in jobs
+    )
+    return [[*job] for job in dict.fromkeys(routed)] if admitted else [*jobs]
+
+
 class SweepOverrideRouter:
     """Passes each override of a grid sweep only to the jobs whose configuration has its key.
 
@@ -76,23 +101,16 @@ class SweepOverrideRouter:
     FedAvg job, where Hydra would reject it.
     """
 
-    def __init__(
-        self,
-        sweep: DictConfig,
-        load: ComposeFunction,
-        planned: Sequence[Job] = (),
-        typed: Collection[str] = (),
-    ) -> None:
+    def __init__(self, sweep: DictConfig, planned: Sequence[Job], typed: Collection[str]) -> None:
         """Create a router for one sweep.
 
         Args:
             sweep: Configuration of the sweep.
-            load: Composes the overrides of a job.
             planned: A job for each combination of options in the experiment's own grid, with the
                 keys of that grid that the user has not typed.
             typed: The keys on the command line.
         """
-        self._load = load
+        self._places = list_overrides(sweep, "hydra")
         self._experiment_jobs = planned
         self._command_line_keys = typed
         launcher = sweep.hydra.launcher
@@ -122,31 +140,26 @@ class SweepOverrideRouter:
             for key in missing
             if (line := self._explain_dropped_key(key, keys_by_options))
         }
-        routed_jobs = list[list[str]]()
-        seen = set[tuple[str, ...]]()
-        for options, job in zip(chosen, jobs, strict=True):
-            keys = keys_by_options[options]
-            routed = [*_rewrite_job_overrides(job, keys.missing & lines.keys(), keys.unlisted)]
-            if len(routed) == len(job) or (*routed,) not in seen:
-                routed_jobs.append(routed)
-                seen.add((*routed,))
-        return routed_jobs, [*lines.values()]
+        dropped = {options: one.missing & lines.keys() for options, one in keys_by_options.items()}
+        # With its sign, the key of a `+` or `~` is never dropped.
+        routed = dict.fromkeys(
+            tuple(one for one in job if one.partition("=")[0] not in dropped[options])
+            for options, job in zip(chosen, jobs, strict=True)
+        )
+        return [[*job] for job in routed], [*lines.values()]
 
     def _needs_routing(self, examples: dict[Options, Job]) -> bool:
-        """Return whether a swept option lacks an overridden key, or needs `++` for it.
+        """Return whether a swept option lacks an overridden key.
 
         `examples` has one job per combination of options. Each option is composed only once,
         since composing all combinations would delay the first job.
         """
-        if len(examples) < 2 and not any(
-            map(is_plain_dotted_override, next(iter(self._experiment_jobs), ()))
-        ):
+        if len(examples) < 2 and not any(map(_NESTED.match, next(iter(self._experiment_jobs), ()))):
             return False
         seen = set[str]()
         for options, job in examples.items():
             if not seen.issuperset(options):
-                keys = self._inspect_keys(job)
-                if keys.missing or keys.unlisted:
+                if self._inspect_keys(job).missing:
                     return True
                 seen.update(options)
         return False
@@ -186,7 +199,7 @@ class SweepOverrideRouter:
                 same_group = [
                     one
                     for one in differences
-                    if override_key(one) == get_top_level_config_group(key)
+                    if override_key(one) == key.rpartition("@")[2].partition(".")[0]
                 ]
                 names = ", ".join(dict.fromkeys(same_group or differences))
                 return f"the experiment's {key} is dropped, because it is no key of {names}"
@@ -197,7 +210,7 @@ class SweepOverrideRouter:
         if (*job,) not in self._inspected:
             try:
                 self._inspected[(*job,)] = self._read_keys(job)
-            except _COMPOSITION_ERRORS as error:
+            except COMPOSITION_ERRORS as error:
                 self._inspected[(*job,)] = _JobKeys(error=error)
         return self._inspected[(*job,)]
 
@@ -206,21 +219,20 @@ class SweepOverrideRouter:
         strategies = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
         if strategies:
             job = select_strategy_overrides(job, strategies[-1])
-        cfg, missing = compose_skipping_unknown_keys(self._load, job, job)
-        unresolved: Any = OmegaConf.to_container(cfg, resolve=False)
-        settings = flatten(unresolved)
-        dropped = [
-            key for key, is_checked in get_dropped_experiment_keys(cfg.hydra).items() if is_checked
-        ]
+        missing = list[str]()
+        with silence_warnings():
+            cfg = compose_run([*self._places, *job], missing)
+        settings = flatten_unresolved(cfg)
+        dropped = [key for key, is_checked in read_notes(cfg.hydra).dropped.items() if is_checked]
         keys = _JobKeys(
-            known={key for key in settings if not key.startswith("hydra.")},
+            known={*settings},
             given={
                 setting.key if (setting := parse_strategy_setting(one)) else override_key(one)
                 for one in job
             },
             missing={*map(override_key, missing), *dropped},
         )
-        nested_keys = {override_key(one) for one in job if is_plain_dotted_override(one)}
+        nested_keys = {override_key(one) for one in job if _NESTED.match(one)}
         nested_keys = {key for key in nested_keys | keys.missing if not key.endswith("_")}
         for group in {key.rpartition(".")[0] for key in nested_keys}:
             if not str(settings.get(f"{group}._target_", BUILTIN_TARGET_PREFIXES[0])).startswith(
@@ -242,7 +254,6 @@ class SweepOverrideRouter:
         accepted = _call_in_subprocess(read) if self._forks else read()
         if accepted is not None:
             keys.known |= accepted
-            keys.unlisted |= keys.missing & accepted
             keys.missing = (keys.missing | group_keys) - accepted
 
 
@@ -260,7 +271,7 @@ def _list_target_parameter_keys(
     names = [key.rpartition(".")[2] for key in given_keys]
     try:
         accepted = list_accepted_keys(group, OmegaConf.select(cfg, group), names)
-    except _COMPOSITION_ERRORS:
+    except COMPOSITION_ERRORS:
         # The job reports it.
         return None
     return {f"{group}.{name}" for name in accepted}
@@ -275,21 +286,6 @@ def _call_in_subprocess(read_keys: Callable[[], set[str] | None]) -> set[str] | 
     from fedlocal.cli.processes import run_in_processes
 
     return run_in_processes([lambda _: read_keys()], 1, lambda *_: None, assigns_gpus=False)[0]
-
-
-def _rewrite_job_overrides(
-    job: Job, dropped_keys: set[str], undeclared_keys: set[str]
-) -> Iterator[str]:
-    """Yield a job's overrides, without those whose keys are in `dropped_keys`.
-
-    Overrides of the `undeclared_keys` keys, which no YAML file defines, get the prefix ++ so that
-    Hydra adds them.
-    """
-    for one in job:
-        # With its sign, the key of a `+` or `~` is in neither set.
-        key = one.partition("=")[0]
-        if key not in dropped_keys:
-            yield f"++{one}" if key in undeclared_keys else one
 
 
 def _find_nearest_options(options: Options, others: Iterable[Options]) -> list[Options]:

@@ -6,15 +6,22 @@ A key is an alias only if the `_target_` next to it is fedlocal's own and accept
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Self
+from itertools import accumulate
+from typing import Any
 
-from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.arguments import format_override_value
-from fedlocal.config.baselines import override_key
-from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES
-from fedlocal.config.per_strategy import parse_strategy_setting
+from fedlocal.config.known_keys import BUILTIN_TARGET_PREFIXES
+from fedlocal.config.merging import ConfigFile
+from fedlocal.config.overrides import (
+    delete_key,
+    flatten_unresolved,
+    format_override_value,
+    has_key,
+    override_key,
+    parse_override,
+)
+from fedlocal.config.per_strategy import PER_STRATEGY, parse_strategy_setting
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.spelling import (
@@ -42,15 +49,9 @@ class SpellingTranslator:
 
     settings: Mapping[str, Any]
 
-    @classmethod
-    def from_config(cls, cfg: DictConfig) -> Self:
-        """Return the aliases of a composed configuration."""
-        written: Any = OmegaConf.to_container(cfg)
-        return cls(flatten(written))
-
     def resolve_overrides(self, overrides: Sequence[str]) -> list[str]:
         """Return overrides in the stored spelling; raise ValueError for a key in both spellings."""
-        self._resolve_keys([*map(override_key, overrides)])
+        self.resolve_keys([*map(override_key, overrides)])
         return [*map(self.resolve_override, overrides)]
 
     def resolve_override(self, override: str) -> str:
@@ -60,7 +61,7 @@ class SpellingTranslator:
         head, equals, text = override.partition("=")
         key = self._resolve_key(override_key(override))
         if text.startswith("{"):
-            value = OverridesParser.create().parse_override(override).value()
+            value = parse_override(override).value()
             stored = self.resolve_value(key, value)
             text = text if stored == value else format_override_value(stored)
         else:
@@ -75,7 +76,7 @@ class SpellingTranslator:
             return [one if isinstance(one, dict) else self.resolve_value(key, one) for one in value]
         if isinstance(value, dict):
             prefix = key and f"{key}."
-            keys = self._resolve_keys([f"{prefix}{name}" for name in value])
+            keys = self.resolve_keys([f"{prefix}{name}" for name in value])
             return {
                 full[len(prefix) :] if isinstance(name, str) else name: self.resolve_value(full, x)
                 for full, (name, x) in zip(keys, value.items(), strict=True)
@@ -87,7 +88,7 @@ class SpellingTranslator:
             value = ALIAS_PATTERN.sub(_respell_outside_braces, value)
         return _REFERENCE.sub(lambda found: self._resolve_key(found[0]), value)
 
-    def _resolve_keys(self, keys: Sequence[str]) -> list[str]:
+    def resolve_keys(self, keys: Sequence[str]) -> list[str]:
         """Return keys in the stored spelling; raise ValueError for a key in both spellings."""
         stored = [*map(self._resolve_key, keys)]
         for key, other in zip(keys, stored, strict=True):
@@ -136,36 +137,31 @@ def _respell_outside_braces(match: re.Match[str]) -> str:
     return match[0] if before.count("{") > before.count("}") else STORED_SPELLINGS[match[0]]
 
 
-def respell_config_keys_in_place(defaults: Sequence[Any], repo: Any) -> None:
-    """Respell American config keys, such as `optimizer`, as the British keys that runs store.
+def respell_files_and_overrides(
+    cfg: DictConfig, files: Sequence[ConfigFile], overrides: Sequence[str]
+) -> list[str]:
+    """Respell the settings of the user's files in `cfg`, and return the respelled overrides.
 
-    This changes the cached files and parsed overrides that Hydra is about to merge. An override's
-    recorded text is kept, because another job of a sweep may have a `_target_` without that alias.
-
-    Args:
-        defaults: Hydra's defaults list, which names the config files to merge.
-        repo: Hydra's caching config repository, which holds the files and the overrides.
+    Raises:
+        ValueError: One file, or the overrides, have a key in both spellings.
     """
-    files: list[tuple[str, Any, Any]] = [
-        (entry.package, file, OmegaConf.to_container(file.config))
-        for entry in defaults
-        if not entry.config_path.startswith("hydra/")
-        and (file := repo.load_config(entry.config_path))
-    ]
-    overrides = [one for one in repo.delegate.overrides if not one.is_sweep_override()]
-    layers = [{package: content} if package else content for package, _, content in files]
-    layers += [{one.key_or_group: one.value()} for one in overrides]
-    if not ALIAS_PATTERN.search(str(layers)):
-        return
-    aliases = SpellingTranslator(
-        {key: value for layer in layers for key, value in flatten(layer).items()}
-    )
-    for package, file, content in files:
-        if (stored := aliases.resolve_value(package, content)) != content:
-            file.config = OmegaConf.create(stored)
-    for one in overrides:
-        if (line := aliases.resolve_override(one.input_line)) != one.input_line:
-            # The loader composes a run again from the resolved text, which checks its plus signs.
-            line = line if one.is_delete() else f"++{line.lstrip('+')}"
-            parsed = OverridesParser.create().parse_override(line)
-            vars(one).update(vars(parsed), input_line=one.input_line)
+    own = [file for file in files if ALIAS_PATTERN.search(file.own_text or "")]
+    if not own and not any(map(ALIAS_PATTERN.search, overrides)):
+        return [*overrides]
+    parsed = (one for one in map(parse_override, overrides) if not one.is_sweep_override())
+    typed = flatten({one.key_or_group: one.value() for one in parsed})
+    aliases = SpellingTranslator(flatten_unresolved(cfg) | typed)
+    for file in own:
+        later = {key for one in files[files.index(file) + 1 :] for key in one.settings}
+        keys = aliases.resolve_keys([*file.settings])
+        for stored, (key, value) in zip(keys, file.settings.items(), strict=True):
+            if key.startswith(PER_STRATEGY):
+                continue
+            prefixes = accumulate(key.split("."), "{}.{}".format)
+            alias = next((one for one in prefixes if not stored.startswith(one)), "")
+            if alias and has_key(cfg, alias):
+                delete_key(cfg, alias)
+            new = aliases.resolve_value(stored, value)
+            if (stored, new) != (key, value) and stored not in later:
+                OmegaConf.update(cfg, stored, new, merge=False, force_add=True)
+    return aliases.resolve_overrides(overrides)

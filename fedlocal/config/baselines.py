@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
+from fedlocal.config.overrides import is_under_any_key, override_key
 from fedlocal.config.schedule_horizon import BY_STEPS_KEY, DEFAULT_HORIZONS
 
 BASELINES = ("pooled", "local_only")
@@ -44,11 +45,6 @@ def is_federated_only_config_key(key: str) -> bool:
     The centralized and local-only baselines of a sweep do not inherit overrides of such keys.
     """
     return is_under_any_key(key, ALGORITHM_KEYS)
-
-
-def is_under_any_key(key: str, parents: Sequence[str]) -> bool:
-    """Return whether a dotted config key is one of `parents`, or is nested in one."""
-    return any(key == one or key.startswith((f"{one}.", f"{one}@")) for one in parents)
 
 
 def is_client_optimizer_config_key(key: str) -> bool:
@@ -103,12 +99,3 @@ def _select_baseline_overrides(job: Sequence[str]) -> list[str]:
     return [
         one for key, one in pairs if not (is_federated_only_config_key(key) or key in arrival_keys)
     ]
-
-
-def override_key(override: str) -> str:
-    """Return the key of an override.
-
-    >>> override_key("+callbacks.note.text=a=b")
-    'callbacks.note.text'
-    """
-    return override.lstrip("+~").partition("=")[0]

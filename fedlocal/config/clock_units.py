@@ -1,11 +1,11 @@
 """Convert a clock's settings with units, such as 20Mbit and 20ms, into plain numbers."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.arguments import select_value
+from fedlocal.config.overrides import select_value
 from fedlocal.utils.units import Numbers, parse_bandwidth, parse_seconds
 
 PARSERS: dict[str, Callable[[str], Numbers]] = {
@@ -31,13 +31,6 @@ def convert_clock_units(cfg: DictConfig) -> None:
         value = select_value(cfg, key)
         if (converted := convert_clock_value(key, value)) != value:
             OmegaConf.update(cfg, key, converted, merge=False)
-
-
-def restore_clock_numbers(cfg: DictConfig, stored: Mapping[str, Any]) -> None:
-    """Take the clock's equal values from a run's flat settings, since a resume tells 1 from 1.0."""
-    for key, value in stored.items():
-        if key.startswith("clock.") and value is not None and select_value(cfg, key) == value:
-            OmegaConf.update(cfg, key, value, merge=False)
 
 
 def convert_clock_value(key: str, value: Any) -> Any:

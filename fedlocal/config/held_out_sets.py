@@ -8,7 +8,7 @@ import numpy as np
 from omegaconf import DictConfig, open_dict
 from torch import Tensor
 
-from fedlocal.config.arguments import SHARED_DATASET_KEYS
+from fedlocal.config.known_keys import SHARED_DATASET_KEYS
 from fedlocal.config.type_checks import can_take_parameter, select_shared_settings
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.folds import Fold, Site, split_off_test_set

@@ -8,9 +8,9 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 from torch import Tensor, nn
 
-from fedlocal.config.arguments import format_override_value
 from fedlocal.config.checkpoint_weights import StoredWeights, read_run_config
 from fedlocal.config.image_format import ImageFormat, read_image_format
+from fedlocal.config.overrides import format_override_value
 from fedlocal.data.pixels import Pixels
 from fedlocal.migrations import upgrade
 from fedlocal.migrations.settings import list_image_keys

@@ -1,5 +1,6 @@
-"""The keys and groups of conf/config.yaml."""
+"""The keys and groups of conf/config.yaml, and the optional keys that no file lists."""
 
+import re
 from functools import cache
 from importlib.resources import files
 from pathlib import Path
@@ -7,6 +8,43 @@ from pathlib import Path
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.utils.reading import read_text
+
+# Packages of the options of fedlocal.
+BUILTIN_TARGET_PREFIXES = ("fedlocal.", "strategies.", "partitions.")
+# A module, and a name in it.
+DOTTED_NAME = re.compile(r"(?!\d)\w+(\.(?!\d)\w+)+")
+# Groups that may have several options in a run.
+MULTI_OPTION_GROUPS = ("metrics", "experiment")
+# Keys of the group dataset that any loader may be given, with their types.
+SHARED_DATASET_KEYS = {
+    **dict.fromkeys(("limit", "train_limit", "folds", "fold"), int | None),
+    "held_out": str | int | None,
+    "public_examples": int | None,
+    "stream": bool | None,
+    "workers": int,
+}
+# Keys of the group model that apply to any model, unless its function takes them itself.
+SHARED_MODEL_KEYS = {
+    "frozen_dtype": str | None,
+    "gradient_checkpointing": bool,
+    "forward": str | None,
+    "adapter_only": bool,
+}
+# Keys of the group rate that fedlocal applies to any schedule, unless its target takes them itself.
+SHARED_RATE_KEYS = {
+    "warmup_steps": int | None,
+    "warmup_first": float,
+    "warmup_by_round": bool,
+    "by_steps": bool,
+    "decay_steps": int | None,
+}
+OPTIONAL_KEYS = {
+    "partition.bins",
+    "clock.gradients_per_step",
+    *(f"dataset.{key}" for key in SHARED_DATASET_KEYS),
+    *(f"model.{key}" for key in SHARED_MODEL_KEYS),
+    *(f"rate.{key}" for key in SHARED_RATE_KEYS),
+}
 
 
 @cache
@@ -32,3 +70,15 @@ def is_primary_key(group: str, name: str) -> bool:
     (True, False)
     """
     return name in _read_primary_config().get(group, {}).keys()
+
+
+def parse_import_path(group: str, option: object) -> str | None:
+    """Return the user's class or function that `group=module.Name` names; None for other options.
+
+    >>> parse_import_path("model", "net.Small"), parse_import_path("model", "cnn.yaml")
+    ('net.Small', None)
+    """
+    is_dotted = isinstance(option, str) and DOTTED_NAME.fullmatch(option)
+    is_component = group != "experiment" and group in read_top_level_names()[1]
+    is_file = str(option).endswith((".yaml", ".yml", ".py"))
+    return str(option) if is_dotted and is_component and not is_file else None

@@ -14,7 +14,6 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from fedlocal.config.arguments import SHARED_MODEL_KEYS
 from fedlocal.config.errors import describe_user_code_error, instantiate_group
 from fedlocal.config.initial_vocabulary import check_vocabulary
 from fedlocal.config.initial_weights import (
@@ -22,6 +21,7 @@ from fedlocal.config.initial_weights import (
     read_checkpoint_weights,
     report_mismatch,
 )
+from fedlocal.config.known_keys import SHARED_MODEL_KEYS
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.type_checks import can_take_parameter
 from fedlocal.data.clients import are_all_clients_remote

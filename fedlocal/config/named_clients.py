@@ -5,7 +5,7 @@ gave under the key `DATA_DERIVED_KEY`, and the build of a run fills them in and 
 """
 
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from importlib.resources import files
 from pathlib import Path
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 DATA_DERIVED_KEY = "_from_data_"
+CSV_TARGET = "fedlocal.data.csv"
 NATURAL_TARGET = "partitions.natural"
 DEFAULT_CLIENT_COUNT = 8
 # Datasets of fedlocal whose files may name clients. Those of users may do so, too.
@@ -32,9 +33,7 @@ _DATASETS_WITH_CLIENT_IDS = (
 )  # fmt: skip
 
 
-def mark_data_derived_settings(
-    cfg: DictConfig, list_user_keys: Callable[[], Collection[str]]
-) -> None:
+def mark_data_derived_settings(cfg: DictConfig, stated_keys: Collection[str]) -> None:
     """Record in `cfg` whether `partition` and the client count `K` are left to the dataset.
 
     If the dataset turns out to have client ids, they decide those of the two settings that the user
@@ -43,7 +42,7 @@ def mark_data_derived_settings(
 
     Args:
         cfg: A composed configuration; changed in place.
-        list_user_keys: Returns the top-level keys that the command line or a user's file sets.
+        stated_keys: The top-level keys that the command line or a user's file sets.
     """
     pop_data_derived_settings(cfg)
     target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
@@ -52,7 +51,7 @@ def mark_data_derived_settings(
         is_builtin and target.rpartition(".")[2] not in _DATASETS_WITH_CLIENT_IDS
     ):
         return
-    fixed = {*list_user_keys()}
+    fixed = {*stated_keys}
     if not is_builtin and "${K}" in str(OmegaConf.to_container(cfg.dataset)):
         # These data depend on K.
         fixed.add("K")

@@ -10,12 +10,13 @@ from collections.abc import Collection, Mapping, Sequence
 from importlib.resources import files
 from typing import Any, NamedTuple
 
-from fedlocal.config.arguments import force_add_generic_keys, format_override_value
-from fedlocal.config.baselines import override_key
-from fedlocal.config.dotted_strategy import DOTTED_NAME
-from fedlocal.config.known_keys import read_top_level_names
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.config.known_keys import DOTTED_NAME, read_top_level_names
+from fedlocal.config.overrides import format_override_value, override_key
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.spelling import to_stored_spelling
 
 PER_STRATEGY = "per_strategy"
 _OVERRIDE = re.compile(rf"\+{{0,2}}{PER_STRATEGY}\.([\w-]+)\.([^=]+)=(.*)", re.DOTALL)
@@ -44,7 +45,7 @@ class StrategySetting(NamedTuple):
     @property
     def ordinary_override(self) -> str:
         """The ordinary override that gives a run this setting."""
-        return force_add_generic_keys([f"{self.key}={self.value}"])[0]
+        return f"{self.key}={self.value}"
 
 
 def parse_strategy_setting(override: str) -> StrategySetting | None:
@@ -88,7 +89,7 @@ def drop_per_strategy_overrides(overrides: Sequence[str]) -> list[str]:
 
 
 def collect_strategy_settings(
-    overrides: Sequence[str], per_strategy_block: Any, strategy_names: Collection[str]
+    overrides: Sequence[str], cfg: DictConfig, strategy_names: Collection[str]
 ) -> list[StrategySetting]:
     """Merge the strategy-specific (`per_strategy`) settings of YAML files and the command line.
 
@@ -96,20 +97,21 @@ def collect_strategy_settings(
 
     Args:
         overrides: The command-line overrides of a run.
-        per_strategy_block: The block `per_strategy` of the YAML files, as {strategy: {key: value}}.
+        cfg: Its merged files, whose block `per_strategy` has {strategy: {key: value}}.
         strategy_names: The valid strategy names.
 
     Raises:
         ValueError: A setting names an unknown strategy, no key, or a key that must be the same in
             the whole sweep, such as `experiment`.
     """
+    block: Any = OmegaConf.to_container(OmegaConf.masked_copy(cfg, [PER_STRATEGY]))
     from_command = [setting for one in overrides if (setting := parse_strategy_setting(one))]
-    keys = {*map(override_key, drop_per_strategy_overrides(overrides))}
-    taken = {(one.strategy, one.key) for one in from_command}
+    keys = {to_stored_spelling(override_key(one)) for one in drop_per_strategy_overrides(overrides)}
+    taken = {(one.strategy, to_stored_spelling(one.key)) for one in from_command}
     from_files = [
         one
-        for one in _parse_per_strategy_block(per_strategy_block)
-        if (one.strategy, one.key) not in taken and one.key not in keys
+        for one in _parse_per_strategy_block(block.get(PER_STRATEGY, {}))
+        if (key := to_stored_spelling(one.key)) not in keys and (one.strategy, key) not in taken
     ]
     for one in (settings := [*from_files, *from_command]):
         if one.strategy not in strategy_names and not DOTTED_NAME.fullmatch(one.strategy):
@@ -150,11 +152,11 @@ def select_strategy_overrides(overrides: Sequence[str], strategy: str) -> list[s
     >>> select_strategy_overrides(given, "fedavg")
     ['H=5', '+per_strategy.fedavg.lr=0.3']
     """
-    settings = {one: parse_strategy_setting(one) for one in overrides}
-    replaced_keys = {one.key for one in settings.values() if one and one.strategy == strategy}
+    settings = [*map(parse_strategy_setting, overrides)]
+    replaced_keys = {one.key for one in settings if one and one.strategy == strategy}
     return [
         one
-        for one, setting in settings.items()
+        for one, setting in zip(overrides, settings, strict=True)
         if (setting.strategy == strategy if setting else override_key(one) not in replaced_keys)
     ]
 
@@ -170,17 +172,11 @@ def drop_other_strategies_overrides(
     Returns:
         The remaining jobs, and a warning for each `per_strategy` override that no job uses.
     """
-    routed_jobs = list[list[str]]()
-    seen = set[tuple[str, ...]]()
+    routed = dict[tuple[str, ...], None]()
     for job in jobs:
         chosen = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
-        if chosen and drop_per_strategy_overrides(job) != [*job]:
-            overrides = select_strategy_overrides(job, chosen[-1])
-        else:
-            overrides = [*job]
-        if overrides == [*job] or (*overrides,) not in seen:
-            routed_jobs.append(overrides)
-            seen.add((*overrides,))
+        routed[tuple(select_strategy_overrides(job, chosen[-1]) if chosen else job)] = None
+    routed_jobs = [[*job] for job in routed]
     used = {one for job in routed_jobs for one in job}
     unused = (parse_strategy_setting(one) for job in jobs for one in job if one not in used)
     return routed_jobs, [*dict.fromkeys(describe_unused_setting(one) for one in unused if one)]

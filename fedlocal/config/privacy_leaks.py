@@ -8,10 +8,10 @@ from typing import Any
 
 from omegaconf import DictConfig
 
-from fedlocal.config.arguments import SHARED_DATASET_KEYS
 from fedlocal.config.checkpoint_weights import read_run_config
 from fedlocal.config.data import VALIDATION_FRACTION_KEY
 from fedlocal.config.initial_weights import locate_weights, read_checkpoint_guarantee
+from fedlocal.config.known_keys import SHARED_DATASET_KEYS
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.tables.public_file import read_public_column_metadata
 from fedlocal.data.tables.unprepared import RawTableDataset

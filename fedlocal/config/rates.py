@@ -6,8 +6,8 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal.config.arguments import SHARED_RATE_KEYS
 from fedlocal.config.errors import instantiate_group
+from fedlocal.config.known_keys import SHARED_RATE_KEYS
 from fedlocal.config.type_checks import select_shared_settings
 from fedlocal.slots.inner.base import ConstantRate, Rate
 from fedlocal.slots.inner.lr_schedules import (

@@ -5,11 +5,14 @@ For example `${div:2,${add:${K},2}}`.
 
 import re
 from collections.abc import Callable, Sequence
+from fractions import Fraction
+from math import ceil, floor
 from pathlib import Path
 from typing import Any
 
 from omegaconf import DictConfig, ListConfig, OmegaConf
 
+from fedlocal.config.option_files import list_installed_files
 from fedlocal.config.search import choose_search_direction
 from fedlocal.utils.run_layout import HYDRA_RECORDS, ORIGIN
 
@@ -66,17 +69,35 @@ def resolve_search_direction(
     return choose_search_direction(DictConfig({}) if _root_ is None else _root_, metric, mode)
 
 
+def _divide_exactly(a: float, b: float) -> Fraction:
+    """Divide two numbers as they are written, so that 3 / 0.1 is 30.
+
+    A divisor of 0 counts as 1, which leaves the error to the check of that setting.
+    """
+    return Fraction(str(a)) / (Fraction(str(b)) or 1)
+
+
+def format_group_options() -> str:
+    """Return a line for each group with its options, for `--help`; experiments have a page."""
+    options = dict[str, list[str]]()
+    for group, _, name in (path.partition("/") for path in list_installed_files()):
+        if name and "/" not in name and name != "own" and group != "experiment":
+            options.setdefault(group, []).append(name)
+    return "".join(f"{group}: {', '.join(names)}\n" for group, names in options.items())
+
+
 RESOLVERS: dict[str, Callable[..., Any]] = {
     "mul": lambda a, b: a * b,
     "add": lambda a, b: a + b,
     "div": lambda a, b: a / b,
-    "ceil_div": lambda a, b: -(-a // max(b, 1)),
+    "ceil_div": lambda a, b: ceil(_divide_exactly(a, b)),
     # The same, as a default that a run with a goal replaces.
     "default_interval": lambda rounds, count: -(-rounds // count),
     # A size of images that the run of the initial weights may replace.
     "default_size": lambda size: size,
-    "floor_div": lambda a, b: a // max(b, 1),
+    "floor_div": lambda a, b: floor(_divide_exactly(a, b)),
     "goal_metric": choose_default_goal_metric,
+    "group_options": format_group_options,
     "as_ending": format_folder_suffix,
     "search_direction": resolve_search_direction,
     "records_folder": choose_hydra_output_subdir,

@@ -18,13 +18,13 @@ from fedlocal.config.errors import instantiate_group
 from fedlocal.config.file_units import add_errors_in_file_units
 from fedlocal.config.held_out_sets import to_optional_pair
 from fedlocal.config.model import import_custom_forward, read_model_options
+from fedlocal.config.overrides import flatten_unresolved
 from fedlocal.config.partitions_used import Partition
 from fedlocal.config.privacy_leaks import (
     find_preprocessing_privacy_costs,
     find_pretraining_privacy_costs,
     find_splits_from_private_data,
 )
-from fedlocal.config.replaced_options import flatten_unresolved
 from fedlocal.config.run_length import choose_limits
 from fedlocal.config.runtime import instantiate_clock
 from fedlocal.config.search import is_goal_metric_stated

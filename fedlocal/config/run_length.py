@@ -9,8 +9,7 @@ from typing import Any
 import numpy as np
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.arguments import select_value
-from fedlocal.config.replaced_options import flatten_unresolved
+from fedlocal.config.overrides import flatten_unresolved, select_value
 from fedlocal.config.schedule_horizon import (
     count_planned_rounds,
     fit_default_horizon,

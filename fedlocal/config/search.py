@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from fedlocal.config.job import Job
     from fedlocal.methods.simulation import AnySimulation
 
-_GRID_SAMPLER = "optuna.samplers.GridSampler"
+GRID_SAMPLER = "optuna.samplers.GridSampler"
+GRID_SWEEPER = "fedlocal.cli.grid_sweep.run_grid_sweep"
 
 
 def set_default_optuna_direction() -> None:
@@ -43,9 +44,7 @@ def set_default_optuna_direction() -> None:
 
 def is_search(hydra: Any) -> bool:
     """Return whether a job's sweeper, by Hydra's configuration, chooses values by its results."""
-    is_grid = str(hydra.sweeper["_target_"]).startswith(
-        ("hydra._internal.", "hydra_plugins.fedlocal")
-    )
+    is_grid = str(hydra.sweeper["_target_"]).startswith(("hydra._internal.", GRID_SWEEPER))
     return hydra.mode == RunMode.MULTIRUN and not is_grid
 
 
@@ -137,7 +136,7 @@ def tolerate_failed_last_grid_trial(sweeper: DictConfig) -> None:
     `Study.optimize`. Hydra's sweeper counts the trials itself, and catches this error only for a
     trial with a result.
     """
-    if (sweeper.get("sampler") or {}).get("_target_") == _GRID_SAMPLER:
+    if (sweeper.get("sampler") or {}).get("_target_") == GRID_SAMPLER:
         from optuna.samplers import GridSampler
 
         GridSampler.after_trial = lambda *_, **__: None

@@ -6,8 +6,8 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.arguments import format_override_value
 from fedlocal.config.known_keys import read_top_level_names
+from fedlocal.config.overrides import format_override_value
 
 HEADER_ADVICE = 'an experiment file must begin with the line "# @package _global_"'
 _SECTIONS = ("evaluate", "goal", "checkpoint")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES
+from fedlocal.config.known_keys import BUILTIN_TARGET_PREFIXES
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.spelling import AMERICAN_SPELLINGS

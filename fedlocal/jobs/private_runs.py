@@ -1,21 +1,14 @@
 """Bound the rounds that an interrupted private job may have computed, for privacy accounting."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from math import ceil
 from pathlib import Path
 
-from fedlocal.config.baselines import override_key
 from fedlocal.config.job import Job
+from fedlocal.config.overrides import override_key
 from fedlocal.jobs.provenance import (
     Origin,
-    is_upgrade,
-    list_setting_changes,
-    load_origin,
-)
-from fedlocal.jobs.stored_run import (
-    check_command_matches_stored_run,
-    check_layers_and_code_unchanged,
 )
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.migrations import read_stored
@@ -31,58 +24,8 @@ from fedlocal.runs.checkpoints.lost_rounds import (
     find_next_checkpoint_round,
 )
 from fedlocal.runs.checkpoints.private_resume import list_dp_noise_restarts
-from fedlocal.runs.record.record import RunRecord, load_record
 from fedlocal.tracking.tensorboard import read_last_logged_round
-from fedlocal.utils.run_layout import ORIGIN, SUMMARY
-from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.secret_files import uses_differential_privacy
-from fedlocal.utils.source_code import get_version_with_source_hash
-
-log = get_logger(__name__)
-
-
-def find_interrupted_dp_run_version(
-    folder: Path, job: Job, origin: Origin, record: RunRecord, unused_keys: Collection[str]
-) -> str | None:
-    """Detect an earlier attempt at a DP run that was interrupted before its first checkpoint.
-
-    That attempt may have spent privacy budget. After an upgrade of fedlocal, a job with the same
-    seed would draw the same DP noise, and so must have the same settings.
-
-    Args:
-        folder: The run's folder, which has no checkpoint.
-        job: The job that is about to start.
-        origin: Its settings, code hashes and versions.
-        record: The description of its data, model layers and user code.
-        unused_keys: Settings that the run does not use, which may differ.
-
-    Returns:
-        The fedlocal version of the attempt; None if the folder held no DP run with these settings.
-
-    Raises:
-        ConfigError: The job differs from the attempt, whose rounds thus cannot be accounted for.
-    """
-    if not (folder / ORIGIN).is_file() or not uses_differential_privacy(load_origin(folder).config):
-        return None
-    previous = load_origin(folder)
-    if is_upgrade(previous, origin) and previous.config["seed"] == origin.config["seed"]:
-        check_command_matches_stored_run(
-            folder, origin, record, strict=job.checkpoint.strict, unused_keys=unused_keys
-        )
-    elif list_setting_changes(previous, origin, unused_keys):
-        log.warning(
-            "%s held a private run with other settings; epsilon assumes that no result of that run"
-            " is published, and does not include its rounds",
-            folder,
-        )
-        return None
-    if count_rounds_in_metrics(folder) and (stored := load_record(folder)) is not None:
-        check_layers_and_code_unchanged(folder, stored, record)
-    return (
-        previous.versions["fedlocal"]
-        if is_upgrade(previous, origin)
-        else get_version_with_source_hash()
-    )
+from fedlocal.utils.run_layout import SUMMARY
 
 
 def iter_last_round_estimates(

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from fedlocal.config.compose import ComposedConfig
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.config.privacy_leaks import write_public_draft
@@ -19,7 +20,7 @@ from fedlocal.jobs.provenance import Origin, create_origin, save_origin
 from fedlocal.jobs.resume import start_or_resume_job
 from fedlocal.jobs.run_files import write_data_description, write_run_results
 from fedlocal.jobs.split_record import record_and_compare_user_data
-from fedlocal.jobs.tracker_labels import describe_job_for_trackers
+from fedlocal.jobs.tracker_labels import describe_job_for_trackers, format_config_label
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.migrations.rules import SPLIT_RULE
@@ -44,6 +45,7 @@ from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.runtime.thread_count import auto_set_thread_count
 from fedlocal.tracking import Tracking
 from fedlocal.tracking.disclosure import restrict_config
+from fedlocal.tracking.tracker import shorten_name
 from fedlocal.utils.atomic import remove_interrupted_writes
 from fedlocal.utils.busy_files import delete_file, delete_folder
 from fedlocal.utils.determinism import use_cudnn_determinism
@@ -70,6 +72,7 @@ from fedlocal.utils.systems import quote_argument
 MAX_KEPT_CHECKPOINT_BYTES = 50_000_000
 # Errors of the file system, which are reported without a traceback.
 UNWRITABLE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
+LABEL_KEY, OPTIONS_KEY = "config_label", "options"
 
 
 class FolderUnwritable(ConfigError):
@@ -82,6 +85,11 @@ def describe_unwritable_folder(folder: Path, error: BaseException | None) -> str
         return ""
     reason = os.strerror(error.errno or 0) if folder.exists() else "it has been removed"
     return f"{folder} cannot be written: {reason}"
+
+
+def describe_composition(composed: ComposedConfig) -> dict[str, Any]:
+    """Return the metadata that a job has before it loads stored settings and is built."""
+    return {LABEL_KEY: format_config_label(composed), OPTIONS_KEY: composed.notes.options}
 
 
 def run_job(
@@ -100,7 +108,8 @@ def run_job(
         job: The job; its trackers receive every new row and the summary, besides the files.
         folder: Existing folder; receives origin.json, metrics.csv, partition.npz, ledger.npz,
             model.safetensors or adapter/, summary.json, and curves.png if it is no job of a sweep.
-        metadata: Name, overrides, choices and config, copied into the summary.
+        metadata: Name, overrides, choices and config, copied into the summary; and the entries
+            of `describe_composition`.
         sweep: Name of the sweep that the job belongs to, if any.
         pending_signals: A list to which a handler appends OS signals. The run stops after the round
             in which one appears.
@@ -151,7 +160,9 @@ def _run_locked_job(
     pending_signals: Sequence[int],
 ) -> list[Row]:
     """Do the work of `run_job` in a folder that the caller has locked."""
-    origin = create_origin(metadata["overrides"], metadata["config"])
+    label, options = metadata.get(LABEL_KEY, ""), metadata.get(OPTIONS_KEY)
+    metadata = {key: one for key, one in metadata.items() if key not in (LABEL_KEY, OPTIONS_KEY)}
+    origin = create_origin(metadata["overrides"], metadata["config"], options)
     if job.has_stored_partition:
         origin = origin._replace(superseded_rules=[SPLIT_RULE])
         metadata = metadata | {"superseded_rules": origin.superseded_rules}
@@ -182,9 +193,13 @@ def _run_locked_job(
         folder, get_scoring_settings(job.simulation), len(run.progress.history)
     )
     is_resumed = bool(run.progress.history)
-    config, name = describe_job_for_trackers(folder, metadata, sweep_name, is_resumed)
+    config, name = describe_job_for_trackers(folder, metadata, label, sweep_name, is_resumed)
     tracking = Tracking(
-        job.trackers, folder, restrict_config(config, job.public_sets), name, sweep_name
+        job.trackers,
+        folder,
+        restrict_config(config, job.public_sets),
+        name,
+        sweep_name and shorten_name(sweep_name),
     )
 
     def save_result(result: Result) -> None:

@@ -17,7 +17,7 @@ from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import is_folder_locked
 from fedlocal.utils.outputs import ignore_stdio_errors
 from fedlocal.utils.plurals import format_count
-from fedlocal.utils.run_layout import ERROR, HYDRA_RECORDS, METRICS_CSV, ORIGIN, SUMMARY
+from fedlocal.utils.run_layout import ERROR, HYDRA_RECORDS, METRICS_CSV, ORIGIN, STALE, SUMMARY
 from fedlocal.utils.used_settings import read_effective_setting_changes, to_effective_overrides
 
 # Where runs and sweeps go by default.
@@ -92,6 +92,8 @@ def find_run_folders(folder: Path) -> Iterator[Path]:
         if SUMMARY in files or ORIGIN in files or HYDRA_RECORDS in subfolders:
             subfolders.clear()
             yield Path(path)
+        elif STALE in subfolders:
+            subfolders.remove(STALE)
 
 
 def read_run_entry(folder: Path) -> RunEntry:

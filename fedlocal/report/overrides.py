@@ -20,11 +20,13 @@ PLAIN_WORD = re.compile("(?!(true|false|null|nan|inf)$)[a-z_/][a-z0-9_./-]*", re
 # Key of the name that a run was given.
 NAME = "name"
 # Settings that a report adds: the last round of an unfinished run, the length that the schedule of
-# an extended run was made for, and the superseded rules of a run. No name stands for them.
+# an extended run was made for, the superseded rules of a run, and the version of the user's
+# code. No name stands for them.
 UNFINISHED = "unfinished"
 SCHEDULED_FOR = "scheduled_for"
 SUPERSEDED_RULES = "superseded_rules"
-REPORT_KEYS = (UNFINISHED, SCHEDULED_FOR, SUPERSEDED_RULES)
+CODE = "code"
+REPORT_KEYS = (UNFINISHED, SCHEDULED_FOR, SUPERSEDED_RULES, CODE)
 # With more than `FEW_ROWS` rows, labels omit a value that at least the fraction
 # `MAJORITY_FRACTION` of rows have.
 MAJORITY_FRACTION = 0.75

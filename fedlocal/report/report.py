@@ -74,7 +74,10 @@ from fedlocal.report.selection.lengths import (
     drop_unused_round_limits,
     tag_runs_with_schedule_length,
 )
-from fedlocal.report.selection.record_notes import list_provenance_mismatch_notes
+from fedlocal.report.selection.record_notes import (
+    list_provenance_mismatch_notes,
+    mark_code_versions,
+)
 from fedlocal.report.selection.scoring_notes import list_scoring_notes
 from fedlocal.report.selection.stored_warnings import list_warnings
 from fedlocal.report.selection.superseded_rules import (
@@ -226,7 +229,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     runs, notes = _apply_clock_changes([*map(hide_derived_overrides, runs)], options.clock)
     runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
     notes = notes + new_notes
-    runs, new_notes = mark_data_versions(runs)
+    runs, new_notes = mark_data_versions(mark_code_versions(runs))
     runs, compared = expose_differing_conditions(expose_method_names(runs), options.compared)
     runs, compared, schedule_notes = tag_runs_with_schedule_length(runs, compared)
     runs = tag_runs_with_superseded_rules(runs, options.best)

@@ -4,14 +4,13 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 from hydra.experimental.callback import Callback
 from omegaconf import DictConfig
 
 from fedlocal.config.search import tolerate_failed_last_grid_trial
 from fedlocal.migrations import FORMAT
-from fedlocal.report.folder import check_sweep_folder
 from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.reading import FileRefused
@@ -22,34 +21,21 @@ class SweepReport(Callback):
     """Hydra callback that writes the report when a multirun ends.
 
     Hydra writes the argument `format` into multirun.yaml, which records the sweep's file format.
-
-    Attributes:
-        folder: Output folder of the most recently started sweep. It is kept on the class for other
-            code to read, because Hydra passes it only to callbacks.
-        needs_failure_list: Whether the jobs log to separate files and the failed jobs have not yet
-            been printed.
     """
-
-    folder: ClassVar[Path | None] = None
-    needs_failure_list: ClassVar[bool] = False
 
     def __init__(self, format: int = FORMAT) -> None:
         assert format == FORMAT, "conf/config.yaml names another format than fedlocal.migrations"
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
-        """Check and remember the folder, and delete the list of failures of an earlier start."""
-        with _exit_if_refused():
-            check_sweep_folder(Path(config.hydra.sweep.dir))
-        SweepReport.folder = Path(config.hydra.sweep.dir)
-        SweepReport.needs_failure_list = "submitit_folder" in config.hydra.launcher
-        delete_file(SweepReport.folder / FAILED)
+        """Delete the list of failures of an earlier start."""
+        delete_file(Path(config.hydra.sweep.dir, FAILED))
         tolerate_failed_last_grid_trial(config.hydra.sweeper)
 
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
         """Write the tables and figures of the jobs."""
         # Every command imports this file, and few end a sweep.
         from fedlocal.report.report import ReportOptions, build_report
-        from fedlocal.report.runs import read_runs
+        from fedlocal.report.runs import find_folders_containing, read_runs
         from fedlocal.report.show import show_report, show_winner_command
         from fedlocal.report.write import (
             list_outdated_comparison_notes,
@@ -57,17 +43,19 @@ class SweepReport(Callback):
         )
 
         folder = Path(config.hydra.sweep.dir)
-        if any(folder.rglob(SUMMARY)):
+        if find_folders_containing([folder], SUMMARY):
             report = build_report(read_runs([folder]), ReportOptions())
             for note in [*report.notes, *list_outdated_comparison_notes(report, folder)]:
                 print(escape_control_characters(f"fedlocal: {note}"), file=sys.stderr)
             # First the table: the figures take a few seconds.
             show_report(report, folder)
             show_failed_jobs(folder / FAILED)
-            SweepReport.needs_failure_list = False
             show_winner_command(report)
             with _exit_if_refused():
                 write_report(report, folder)
+        elif "submitit_folder" in config.hydra.launcher:
+            # Its jobs have printed their errors into their own files.
+            show_failed_jobs(folder / FAILED)
 
 
 @contextmanager

@@ -1,6 +1,7 @@
 """Tracker for MLflow: one run per job, in one experiment; a sweep is a tag."""
 
 import os
+import re
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -12,7 +13,7 @@ from urllib.parse import urlsplit
 
 from fedlocal.tracking.disclosure import is_restricted
 from fedlocal.tracking.earlier_rounds import read_metrics_before_resume
-from fedlocal.tracking.tracker import load_tracker_run_id, save_tracker_run_id
+from fedlocal.tracking.tracker import load_tracker_run_id, save_tracker_run_id, shorten_name
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION, SUMMARY
 
@@ -159,6 +160,15 @@ def _get_or_create_experiment(mlflow_client: Any, name: str) -> str:
         return experiment.experiment_id
 
 
+def _to_valid_key(key: str) -> str:
+    """Return a key with the code of each character that MLflow refuses.
+
+    >>> _to_valid_key("loss.weights.>50K")
+    'loss.weights._3e_50K'
+    """
+    return shorten_name(re.sub(r"[^\w./ -]", lambda found: f"_{ord(found[0]):x}_", key))
+
+
 def _split_into_request_batches(
     values: dict[str, Any], max_value_length: int
 ) -> Iterator[list[tuple[str, str]]]:
@@ -167,7 +177,7 @@ def _split_into_request_batches(
     A list has at most `MAX_BATCH_SIZE` pairs, which is MLflow's limit. Each value is converted to a
     string and truncated to `max_value_length` characters.
     """
-    texts = [(key, str(value)[:max_value_length]) for key, value in values.items()]
+    texts = [(_to_valid_key(key), str(value)[:max_value_length]) for key, value in values.items()]
     for start in range(0, len(texts), MAX_BATCH_SIZE):
         yield texts[start : start + MAX_BATCH_SIZE]
 

@@ -3,6 +3,7 @@
 import json
 from contextlib import suppress
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, ClassVar, Protocol
 
@@ -11,10 +12,12 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.run_layout import TRACKING_IDS
 
-# Keys that the configuration of a sweep's job gains: its label without the seed, by which runs can
+# Keys that the configuration of a job gains: its label without the seed, by which runs can
 # be grouped, and the name that lists all of its overrides.
 CONFIG_LABEL = "config_label"
 FULL_NAME = "full_name"
+# Characters of a group in W&B. MLflow takes 250 for a name.
+MAX_NAME_LENGTH = 128
 
 
 class Tracker(Protocol):
@@ -67,6 +70,12 @@ class NoTracker(Service):
     title: ClassVar[str] = "no tracker"
 
 
+def shorten_name(name: str) -> str:
+    """Return a name within the limit of all trackers; a digest keeps long names distinct."""
+    digest = sha256(name.encode(errors="backslashreplace")).hexdigest()[:8]
+    return name if len(name) <= MAX_NAME_LENGTH else f"{name[: MAX_NAME_LENGTH - 12]}... {digest}"
+
+
 def save_tracker_run_id(folder: Path, service: str, run_id: str) -> None:
     """Record in a run's folder the id that a tracking service, such as "wandb", uses for the run.
 
@@ -81,7 +90,7 @@ def load_tracker_run_id(folder: Path, service: str) -> str | None:
 
 
 def save_tracker_labels(folder: Path, name: str, config: dict[str, Any]) -> None:
-    """Record the labels of a sweep's job beside its ids; a run without ids needs none."""
+    """Record the labels of a job beside its ids; a run without ids needs none."""
     if FULL_NAME in config and CONFIG_LABEL in config and (run_ids := _load_run_ids(folder)):
         labels = {"name": name, CONFIG_LABEL: config[CONFIG_LABEL]}
         _save_run_ids(folder, run_ids | labels)

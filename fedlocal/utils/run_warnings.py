@@ -368,3 +368,18 @@ def show_warnings_once() -> Iterator[None]:
         # A library, or another job of a stack, may have set a function that calls this one.
         if warnings.showwarning is show_new:
             warnings.showwarning = show
+
+
+@contextmanager
+def silence_warnings() -> Iterator[None]:
+    """Suppress log messages up to WARNING in the block, and keep them out of the run's records.
+
+    This is for data or settings that are discarded afterwards.
+    """
+    level = logging.root.manager.disable
+    logging.disable(logging.WARNING)
+    try:
+        with collect_warnings():
+            yield
+    finally:
+        logging.disable(level)

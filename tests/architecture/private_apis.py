@@ -366,31 +366,25 @@ def returned():
 
 def sweeping():
     from hydra._internal.core_plugins.basic_launcher import BasicLauncher
-    from hydra._internal.core_plugins.basic_sweeper import BasicSweeper
 
-    setup = {"hydra_context", "task_function", "config"}
-    assert setup <= {*inspect.signature(BasicSweeper.setup).parameters}
-    # It calls what the plugin replaces, and the launcher calls the function that it replaces.
-    assert "self.validate_batch_is_legal(batch)" in inspect.getsource(BasicSweeper.sweep)
+    # It calls the function that the plugin replaces.
     assert "task_function=self.task_function" in inspect.getsource(BasicLauncher.launch)
 
 
-def sources():
+def check_callbacks():
+    from hydra._internal.callbacks import Callbacks
+
+    events = {f"on_{kind}_{end}" for kind in ("run", "multirun", "job") for end in ("start", "end")}
+    assert events <= {*dir(Callbacks())}
+
+
+def check_borrowed_state():
+    from hydra.core.global_hydra import GlobalHydra
+
     from fedlocal.config.hydra_state import initialize_hydra_temporarily
-    from fedlocal.config.yaml_files import CachedPackageSource
 
-    with initialize_hydra_temporarily() as loader:
-        (main,) = [source for source in loader.get_sources() if source.provider == "main"]
-    assert isinstance(main, CachedPackageSource) and main.is_config("config")
-
-
-def loading():
-    from fedlocal.config.hydra_state import initialize_hydra_temporarily
-    from fedlocal.config.loader import Loader
-    from fedlocal.config.user_options import UserFirstRepository
-
-    with initialize_hydra_temporarily() as loader:
-        assert isinstance(loader, Loader) and isinstance(loader.repository, UserFirstRepository)
+    with initialize_hydra_temporarily() as outer, initialize_hydra_temporarily() as inner:
+        assert GlobalHydra.instance().config_loader() is inner is not outer
 
 
 def counted():
@@ -507,17 +501,6 @@ def check_wandb_record():
     assert "history" in Record.DESCRIPTOR.fields_by_name
 
 
-def check_loader_methods():
-    from hydra._internal.config_loader_impl import ConfigLoaderImpl
-
-    from fedlocal.config.loader import Loader
-
-    for name in ("_compose_config_from_defaults_list", "_parse_overrides_and_create_caching_repo"):
-        override = inspect.signature(vars(Loader)[name])
-        original = inspect.signature(vars(ConfigLoaderImpl)[name])
-        assert [*override.parameters] == [*original.parameters]
-
-
 def check_ddp_group():
     with single_rank():
         wrapper = nn.parallel.DistributedDataParallel(nn.Linear(1, 1))
@@ -544,7 +527,6 @@ CHECKS = {
     "_flat_weight": check_flat_weights,
     "torch.utils.flop_counter.FlopCounterMode": check_flop_count,
     "wandb.proto.wandb_internal_pb2.Record": check_wandb_record,
-    "ConfigLoaderImpl._compose_config_from_defaults_list": check_loader_methods,
     "warnings.filters": check_filters,
     "ModuleSpec._initializing": initializing,
     "torch.manual_seed": seeding,
@@ -589,14 +571,11 @@ CHECKS = {
     "flwr.superlink.grid.HttpGrid": held_back,
     "hydra.core.utils.run_job": launching,
     "hydra.core.utils.JobReturn": returned,
-    "hydra._internal.core_plugins.basic_sweeper.BasicSweeper": sweeping,
+    "hydra._internal.core_plugins.basic_launcher.BasicLauncher": sweeping,
     "hydra.core.override_parser.overrides_parser.OverridesParser": parsed,
     "hydra.core.override_parser.types.RangeSweep": check_ranges,
     "wandb.run": check_wandb_globals,
-    "hydra._internal.config_loader_impl.ConfigLoaderImpl": loading,
-    "hydra._internal.config_repository.ConfigRepository": loading,
-    "hydra._internal.hydra": loading,
-    "hydra.core.global_hydra.GlobalHydra": loading,
-    "ConfigSource._normalize_file_name": sources,
-    "hydra._internal.core_plugins.file_config_source.FileConfigSource": sources,
+    "hydra.core.singleton.Singleton": check_borrowed_state,
+    "hydra._internal.callbacks.Callbacks": check_callbacks,
+    "hydra.core.override_parser.types.Override": parsed,
 }

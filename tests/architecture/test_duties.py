@@ -4,10 +4,11 @@ import ast
 
 import pytest
 
-from fedlocal.cli.stacked_sweep import MUST_MATCH
+from fedlocal.config.key_roles import Role, list_keys
 from fedlocal.config.known_keys import read_top_level_names
 from tests.support.paths import ROOT
 
+MUST_MATCH = list_keys(Role.STACKED)
 DATA = ROOT / "fedlocal/data"
 # It wraps the arrays of a user's loader, whose origin the privacy accounting treats as unknown.
 USERS_LOADER = ("loaders/custom.py", "loaders/custom_arrays.py")
@@ -37,7 +38,7 @@ MAY_DIFFER = (
 def test_every_top_level_key_is_classified_for_stacked_sweeps():
     keys, groups = read_top_level_names()
     unclassified = {*keys, *groups} - {*MUST_MATCH, *MAY_DIFFER}
-    assert not unclassified, f"add {unclassified} to MUST_MATCH or MAY_DIFFER"
+    assert not unclassified, f"give {unclassified} Role.STACKED, or add it to MAY_DIFFER"
     assert sorted([*MUST_MATCH, *MAY_DIFFER]) == sorted({*keys, *groups})
 
 

@@ -125,7 +125,7 @@ def test_all_methods_hold_out_examples_if_one_does(cli, methods, is_shared):
     assert cli("-m", *given, *methods.split()).code == 0
     first, second = (json.loads(Path(f"sweep/{job}/summary.json").read_text()) for job in "01")
     assert (first["client_weights"] == second["client_weights"]) is is_shared
-    assert cli("resume=sweep").out.count("(finished before)") == 2
+    assert "2 of 2 runs are in" in cli("resume=sweep").out
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ def test_all_methods_aim_at_one_metric(cli, methods, metric):
     outcome = cli("-m", *given, *methods.split())
     summaries = (json.loads(Path(f"sweep/{job}/summary.json").read_text()) for job in "01")
     assert outcome.code == 0 and {one["config"]["goal"]["metric"] for one in summaries} == {metric}
-    assert cli("resume=sweep").out.count("(finished before)") == 2
+    assert "2 of 2 runs are in" in cli("resume=sweep").out
 
 
 def test_the_ranking_says_that_a_step_costs_its_gradients(cli):

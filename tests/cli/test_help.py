@@ -18,10 +18,10 @@ def told(cli) -> str:
 
 
 def test_every_group_with_every_option(told):
-    groups = sorted(path for path in CONF.iterdir() if list(path.glob("*.yaml")))
-    assert groups
+    groups = {path for path in CONF.iterdir() if list(path.glob("*.yaml"))} - {CONF / "experiment"}
+    assert groups and "byzantine_mnist" not in told
     for group in groups:
-        options = ", ".join(sorted(path.stem for path in group.glob("*.yaml")))
+        options = ", ".join(sorted({path.stem for path in group.glob("*.yaml")} - {"own"}))
         assert f"\n{group.name}: {options}\n" in told
 
 
@@ -39,7 +39,8 @@ def test_its_examples_compose(told):
     assert len(examples) >= 5
     for words in examples:
         overrides = [word.partition(",")[0] for word in words if "=" in word]
-        assert composed(*overrides).strategy
+        if not overrides or not overrides[0].startswith("resume="):
+            assert composed(*overrides).strategy
 
 
 def test_it_names_its_companions(told):

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from fedlocal.cli.sweep_size import MAX_GRID_POINTS, MAX_JOBS
+from fedlocal.cli.grid import MAX_GRID_POINTS, MAX_JOBS
 from fedlocal.config.nesting import MAX_ALIASED, MAX_DEPTH
 from fedlocal.data.tables.files.layout import MAX_COLUMNS
 from tests.support import forks

@@ -10,10 +10,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from hydra import compose, initialize_config_module
 from safetensors.torch import load_file
 
 from fedlocal.config.build import build
+from fedlocal.config.compose import compose_overrides
 from fedlocal.config.model import build_model_factory
 from fedlocal.jobs import run_files
 from fedlocal.models import mlp
@@ -54,8 +54,7 @@ def rows_of(folder: Path) -> list[dict[str, str]]:
 
 
 def composed(*overrides: str):
-    with initialize_config_module("conf", version_base="1.3"):
-        return compose("config", overrides=list(overrides))
+    return compose_overrides(overrides).cfg
 
 
 @pytest.mark.extended

@@ -47,9 +47,7 @@ def test_the_manuals_model_and_partition(cli, here, mine):
     # As in another process.
     del sys.modules["mine"]
     again = cli(*CHOSEN, "+model.width=7", "hydra.run.dir=run")
-    assert (
-        "holds a run of other code: code of mine.py; set checkpoint.strict=false" in again.refused
-    )
+    assert "holds a run of other code: mine.py; checkpoint.rerun_stale=true" in again.refused
 
 
 def test_data_and_a_loss_where_the_command_is_given(cli, here):

@@ -27,7 +27,7 @@ CASES = [
     ("--lr=0.2", "there is no flag --lr; write lr=0.2"),
     ("--partition.alpha 0.2", "there is no flag --partition.alpha; write partition.alpha=..."),
     ("strategy=[fedavg,local_sgd]", "for one run per option, use -m strategy=fedavg,local_sgd"),
-    ("loss=own loss.gamma=2", "no key loss.gamma", "; +loss.gamma=... passes it to your class"),
+    ("loss=mse loss.gamma=2", "no key loss.gamma"),
     ("dataset=npz dataset.path='a\x1bb'", r"no file a\x1bb"),
     ("=3", "override"),
     ("strategy=local_sgd,vrl_sgd", "has several values; add -m"),

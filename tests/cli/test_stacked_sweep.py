@@ -39,7 +39,7 @@ def test_jobs_leave_what_they_leave_alone(cli, here):
     assert (here / "stack" / "summary.csv").exists()
     # A finished sweep is left as it is.
     again = cli(*SWEEP, "hydra.sweep.dir=stack", STACKED)
-    assert again.code == 0 and again.out.count("(finished before)") == 4
+    assert again.code == 0 and "4 of 4 runs are in" in again.out
 
 
 @pytest.mark.parametrize("signals", [1, 2])

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
-from fedlocal.config.arguments import drop_target_from_builtin_jobs
+from fedlocal.cli.sweep_keys import drop_target_from_builtin_jobs
 from fedlocal.report import write
 from fedlocal.report.command import main as report
 from fedlocal.report.figures.curves import draw_training_curves
@@ -165,9 +165,7 @@ def test_a_target_is_that_of_the_option_own(group):
     assert drop_target_from_builtin_jobs(jobs) == [[plain], [own, one], [own, other]]
     # Without a choice between options it may stand beside any.
     assert drop_target_from_builtin_jobs(jobs[:2]) == jobs[:2]
-    with pytest.raises(
-        ValueError, match=f"replace each of {group}=a,b; give it to {group}=a,b,own"
-    ):
+    with pytest.raises(ValueError, match=f"replace each of {group}=a,b; write {group}=a,b,mine.a"):
         drop_target_from_builtin_jobs([[f"{group}=a", one], [f"{group}=b", one]])
 
 

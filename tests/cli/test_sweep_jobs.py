@@ -4,11 +4,11 @@ from itertools import product
 
 from omegaconf import OmegaConf
 
-from fedlocal.cli.sweep_jobs import assign_job_folders
-from fedlocal.config.arguments import drop_target_from_builtin_jobs
+from fedlocal.cli.sweep_jobs import _find_duplicate_jobs
+from fedlocal.cli.sweep_keys import drop_target_from_builtin_jobs
 
 
-def test_jobs_that_differ_in_numbers_are_composed_once_to_find_copies(tmp_path):
+def test_jobs_that_differ_in_numbers_are_composed_once_to_find_copies():
     composed = []
 
     def compose(job):
@@ -18,7 +18,7 @@ def test_jobs_that_differ_in_numbers_are_composed_once_to_find_copies(tmp_path):
 
     seeds = [f"seed={seed}" for seed in range(100)]
     jobs = [*product(["strategy=reads", "strategy=ignores"], ["H=1", "H=2"], seeds)]
-    assert [*assign_job_folders(jobs, tmp_path, compose).jobs.values()] == jobs[:300]
+    assert _find_duplicate_jobs(jobs, set(), compose)[0] == {*range(300, 400)}
     assert len(composed) == 2
 
 

@@ -4,9 +4,7 @@ import json
 
 import pytest
 
-from fedlocal.cli import sweep_ranges
-from fedlocal.cli.sweep_jobs import assign_job_folders
-from fedlocal.config.compose import compose
+from fedlocal.cli import grid
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.utils.reading import read_json
@@ -96,7 +94,7 @@ def plan(cli, here, monkeypatch):
              "strategy=fedavg model=resnet18 partition=iid|strategy=fedavg model=mlp partition=iid",
              "2 jobs"),
         slow("strategy=fedavg,own strategy._target_=mine.Pulled strategy.mu=1",
-             "strategy=fedavg|strategy=own strategy._target_=mine.Pulled ++strategy.mu=1",
+             "strategy=fedavg|strategy=own strategy._target_=mine.Pulled strategy.mu=1",
              "to strategy=fedavg"),
         slow(f"strategy=fedavg,double_compression {RATIO}=0.1",
              f"strategy=fedavg|strategy=double_compression {RATIO}=0.1", "to strategy=fedavg"),
@@ -155,13 +153,19 @@ def test_iid_runs_once_beside_dirichlet(cli, shell, here, launcher):
         assert "partition=iid did not get partition.alpha." in text
 
 
+def list_last_inexact_value(override):
+    if not override.is_sweep_override():
+        return [override.input_line]
+    return [f"{override.key_or_group}={[*override.sweep_string_iterator()][-1]}"]
+
+
 @pytest.mark.parametrize(
     ("key", "values", "exact"),
     [("lr", "range(0.1,0.35,0.1)", "0.3"), ("strategy.weight_decay", "range(0.9,-0.1,-0.3)", "0")],
 )
 def test_an_inexact_value_of_format_6_is_the_exact_one(cli, here, monkeypatch, key, values, exact):
     with monkeypatch.context() as patch:
-        patch.setattr(sweep_ranges, "round_ranges", lambda jobs, _: jobs[-1:])
+        patch.setattr(grid, "list_values", list_last_inexact_value)
         patch.setattr("fedlocal.jobs.provenance.FORMAT", 6)
         assert cli(*QUICK, f"{key}={values}").code == 0
     summary = read_json(path := here / "s/0/summary.json")
@@ -169,10 +173,7 @@ def test_an_inexact_value_of_format_6_is_the_exact_one(cli, here, monkeypatch, k
     path.write_text(json.dumps(summary | {"format": 6}))
     (here / "s/0/SHA256SUMS").unlink()
     job = [*QUICK[1:-1], f"{key}={float(exact)}"]
-    jobs = [[*job, "seed=1"], [*job, "seed=0"]]
-    assigned = assign_job_folders(jobs, here / "s", lambda one: compose(" ".join(one)).cfg)
-    assert assigned.jobs == {0: jobs[1], 2: jobs[0]}
-    assert cli(*QUICK, job[-1], "seed=1").code == 0
+    assert "1 of 2 runs are in s" in cli(*QUICK, job[-1], "seed=1,0").out
     assert [group.size for group in group_runs(read_runs([here / "s"]))] == [2]
 
 

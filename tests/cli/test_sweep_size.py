@@ -5,7 +5,7 @@ import sys
 import pytest
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
-from fedlocal.cli.sweep_size import MAX_GRID_POINTS, MAX_JOBS, check_sweep_size
+from fedlocal.cli.grid import MAX_GRID_POINTS, MAX_JOBS, check_sweep_size
 from fedlocal.config.errors import ConfigError
 from tests.support import forks
 

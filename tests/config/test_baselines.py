@@ -8,8 +8,6 @@ from dataclasses import replace
 import pandas as pd
 import pytest
 import torch
-from hydra import compose as hydra_compose
-from hydra import initialize_config_module
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector
 
@@ -18,6 +16,8 @@ from fedlocal.cli.baseline_jobs import add_baselines
 from fedlocal.config.client_optimizer import unwrap_optimizer
 from fedlocal.config.components import build_configured_strategy
 from fedlocal.config.compose import compose
+from fedlocal.config.composer import compose_run
+from fedlocal.config.hydra_state import extend_hydra
 from fedlocal.config.per_strategy import drop_other_strategies_overrides
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.inner.adamw import LayeredAdamW
@@ -33,8 +33,8 @@ QUICK = ("device=cpu", "model=logistic", "K=2", "H=2", "steps=4", "baselines=tru
 
 
 def composed(job):
-    with initialize_config_module(version_base="1.3", config_module="fedlocal.conf"):
-        return hydra_compose("config", [*job], return_hydra_config=True)
+    extend_hydra()
+    return compose_run(job)
 
 
 @pytest.fixture

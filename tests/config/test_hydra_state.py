@@ -31,7 +31,7 @@ def observe():
         "loader": hydra._internal.hydra.ConfigLoaderImpl,
         "resolvers": dict(BaseContainer._resolvers),
         "singletons": dict(Singleton._instances),
-        "sources": dict(SourcesRegistry.instance().types),
+        "sources": {k: v for k, v in SourcesRegistry.instance().types.items() if k != "fedlocal"},
         "options": deepcopy(ConfigStore.instance().repo),
         "job": JobRuntime().conf.get("name"),
         "version": hydra.version.getbase(),
@@ -78,7 +78,7 @@ OWN_COMPOSITION = """
 from hydra import compose, initialize_config_module
 
 with initialize_config_module("fedlocal.conf", version_base="1.3"):
-    cfg = compose("config", ["steps=25", "+per_strategy.local_sgd.H=5"])
+    cfg = compose("config", ["steps=25", "H=5"])
 print(cfg.rounds)
 """
 

@@ -9,7 +9,7 @@ from PIL import Image
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import build_run_metadata, compose
-from fedlocal.jobs.kept_settings import restore_original_defaults
+from fedlocal.jobs.stored_settings import load_stored_settings
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.extended
@@ -106,7 +106,7 @@ def test_a_run_resumes_with_the_clients_of_its_data(cli):
     assert done.code == 0 and "4 clients by natural" in done.out and "keeps" not in done.out
     # Flower's processes compose the run again, with the settings that it keeps.
     composed = compose(NPZ)
-    kept = restore_original_defaults(composed.cfg, composed.overrides, Path("run"))
+    kept = load_stored_settings(composed, Path("run"))
     assert split_of(" ".join([NPZ, *kept])) == ("natural", SIZES)
 
 

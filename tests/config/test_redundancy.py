@@ -120,7 +120,7 @@ def test_the_key_adds_copies_whatever_refers_to_it(tmp_path, file, line):
 
 
 def test_the_name_is_no_variable(cli):
-    assert "An item is already at 'redundancy'" in cli("+redundancy=0.5").refused
+    assert "adds a key that exists" in cli("+redundancy=0.5").refused
 
 
 def test_a_sweep_whose_stored_files_lack_the_key_has_the_default(tmp_path):

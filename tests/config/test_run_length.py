@@ -1,6 +1,7 @@
 """A stated `steps` is followed, and evaluations do not depend on a limit that is not reached."""
 
 import json
+import shlex
 from math import cos, pi
 from pathlib import Path
 
@@ -109,7 +110,8 @@ def test_a_resume_keeps_the_fitted_schedule_and_its_rounds_replace_the_steps(cli
     rows = run(cli, f"steps=100 rate=cosine goal.patience=90 goal.metric=test_loss {settings}")
     outcome = cli("resume=run")
     assert outcome.code == 0 and " keeps " not in outcome.out
-    assert cli("resume=run", f"rounds={len(rows) + 2}").code == 0
+    longer = "resume=run", f"rounds={len(rows) + 2}"
+    assert cli(*longer, *shlex.split(cli(*longer).refused.rpartition(" with ")[2])).code == 0
     # The round that was cut may be computed again, whole.
     *earlier, _, _, last = (row["lr"] for row in read_rows(Path("run")))
     assert earlier == [row["lr"] for row in rows[:-1]] and last < 1e-3

@@ -1,6 +1,7 @@
 """Default learning rate schedules follow the planned local steps."""
 
 import math
+import shlex
 
 import numpy as np
 import pandas as pd
@@ -95,7 +96,8 @@ def test_an_extended_run_keeps_its_fitted_schedule(cli, here):
     assert cli(*POST_LOCAL, "rate=inverse_time").code == 0
     again = cli("resume=r")
     assert again.code == 0 and " keeps " not in again.out + again.err
-    assert "it has rate.by_steps=True" in cli("resume=r", "rate.by_steps=false").err
-    assert cli("resume=r", "rounds=21").code == 0
+    assert "it has rate.by_steps=true" in cli("resume=r", "rate.by_steps=false").err
+    remedy = cli("resume=r", "rounds=21").refused.rpartition(" with ")[2]
+    assert cli("resume=r", "rounds=21", *shlex.split(remedy)).code == 0
     right = np.mean([0.1 * 32 / (32 + t) for t in range(32, 36)])
     assert pd.read_csv("r/metrics.csv").lr.iloc[-1] == pytest.approx(right)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fedlocal.config.compose import compose
-from fedlocal.config.stored_conf import STORED_CONF_PREFIX, save_config_snapshot
+from fedlocal.config.stored_conf import save_config_snapshot
 from fedlocal.flower.runtime import FlowerEngine
 from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.migrations import FORMAT
@@ -125,7 +125,7 @@ def test_flower_gets_overrides_that_compose_the_same_job(earlier, cli, monkeypat
 def test_only_changed_files_that_a_job_uses_are_named(earlier, caplog):
     earlier["files"]["model/mlp.yaml"] += "# Another comment\n"
     COPY.write_text(json.dumps(earlier))
-    compose(f"{STORED_CONF_PREFIX}{COPY.absolute()}")
+    compose(f"+hydra.stored_conf={COPY.absolute()}")
     (warning,) = caplog.messages
     assert warning.startswith("conf/config.yaml has changed since the sweep in")
 
@@ -142,8 +142,7 @@ def test_a_sweep_without_its_copy_names_the_settings_that_have_changed(earlier, 
     assert cli(*SMALL, "partition=iid", "seed=0,1").code == 0
     COPY.unlink()
     done = cli("resume=s")
-    (warning,) = (line for line in done.out.splitlines() if "configuration has changed" in line)
-    assert done.code == 0 and "(lr: 0.25 -> 0.1" in warning
+    assert done.code == 0 and "2 of 2 runs are in" in done.out and "keeps lr=0.25" in done.out
 
 
 def test_a_longer_sweep_gets_no_warning_of_changes(cli, caplog):

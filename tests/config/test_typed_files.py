@@ -10,7 +10,7 @@ import pytest
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.known_keys import read_top_level_names
-from fedlocal.jobs import kept_settings
+from fedlocal.jobs import stored_settings
 from tests.support.run_folders import find_warnings
 
 pytestmark = pytest.mark.extended
@@ -97,7 +97,7 @@ def test_what_gave_right_results_runs_with_a_warning(cli, here, write):
 def test_a_run_that_began_with_a_dotted_key_resumes_unchanged(cli, here, write, monkeypatch):
     given = write(f"{HEADER}partition.alpha: 100\n")
     with monkeypatch.context() as patch:
-        patch.setattr(kept_settings, "check_dotted_keys", lambda *_: None)
+        patch.setattr(stored_settings, "check_dotted_keys", lambda *_: None)
         assert cli(*f"{given} {SHORT} hydra.run.dir=run".split()).code == 0
     outcome = cli("resume=run", "rounds=3")
     assert outcome.code == 0 and '"partition.alpha: 100" in a file has no effect' in outcome.out

@@ -1,19 +1,15 @@
 """A user's option file takes precedence over a built-in option of the same name."""
 
 import json
-import operator
 import shutil
 from pathlib import Path
 from textwrap import dedent
 
 import pytest
-from hydra._internal.config_repository import CachingConfigRepository
 
-from fedlocal.config.arguments import build_searchpath_override
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.hydra_state import initialize_hydra_temporarily
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_warnings import _log_first_occurrence
@@ -116,21 +112,7 @@ def test_a_builtin_group_is_no_variable(cli):
         build(compose("+attack.scale=3").cfg)
 
 
-def test_where_the_users_options_are(own, here):
-    sources = [
-        {"schema": "pkg", "provider": "main", "path": "fedlocal.conf"},
-        {"schema": "file", "provider": "command-line", "path": "conf"},
-        {"schema": "pkg", "provider": "hydra.searchpath in command-line", "path": "mine.conf"},
-    ]
-    given = f"hydra.searchpath=['file://{here / 'conf'}','pkg://mine.conf']"
-    assert build_searchpath_override(sources) == [given]
-
-
-def test_a_composition_copies_no_source_and_changes_only_its_copy():
-    with initialize_hydra_temporarily() as loader:
-        sources = [*loader.get_sources()]
-        copied = CachingConfigRepository(loader.repository)
-        assert all(map(operator.is_, copied.get_sources(), sources))
-        copied.initialize_sources(loader.get_search_path())
-        assert not any(map(operator.is_, copied.get_sources(), sources))
-        assert loader.get_sources() == sources
+def test_an_edited_file_is_read_again(own, here):
+    assert compose(f"{own} +share=half").cfg.participation == 0.5
+    (here / "conf/share/half.yaml").write_text("# @package _global_\nparticipation: 0.25")
+    assert compose(f"{own} +share=half").cfg.participation == 0.25

@@ -118,7 +118,7 @@ def test_an_edit_that_git_shows_stays_refused(cli, clone, name):
     assert cli(*RUN).code == 0
     clone.pull()
     clone.edit(name)
-    assert f"run of other code: code of {name}; set" in cli("resume=run", "rounds=2").refused
+    assert f"run of other code: {name}; checkpoint" in cli("resume=run", "rounds=2").refused
 
 
 def test_an_edit_from_before_the_run_does_not_stop_it(cli, clone):
@@ -142,7 +142,7 @@ def test_an_edit_of_a_users_package_with_our_name_is_refused_and_no_upgrade(here
     file.write_text("import fedlocal\n\nclass Mine(fedlocal.Method):\n    scale = 1\n")
     assert run(*RUN, "strategy=strategies.mine.Mine").returncode == 0
     file.write_text(file.read_text().replace("1", "2"))
-    assert "other code: code of strategies/mine.py;" in run("resume=run", "rounds=2").stderr
+    assert "other code: strategies/mine.py;" in run("resume=run", "rounds=2").stderr
     resumed = run("resume=run", "rounds=2", "checkpoint.strict=false")
     assert resumed.returncode == 0 and "was started with fedlocal" not in resumed.stderr
 

@@ -234,14 +234,12 @@ def test_a_run_whose_checkpoint_was_kept_can_be_made_longer(cli, here, run_whole
 
 
 @pytest.mark.extended
-def test_a_longer_run_keeps_the_schedule_of_its_first_rounds(cli, here):
+def test_a_longer_run_must_state_the_schedule_of_its_first_rounds(cli, here):
     run = *QUICK, "strategy=post_local_sgd"
     assert cli(*run, "checkpoint.keep=true", "hydra.run.dir=run").code == 0
-    longer = cli("resume=run", "rounds=12")
-    assert (
-        longer.code == 0
-        and "run keeps strategy.switch_round=5, as it did at its start" in longer.out
-    )
+    for longer in (["resume=run"], [*run, "hydra.run.dir=run"]):
+        assert cli(*longer, "rounds=12").refused.endswith("length with strategy.switch_round=5")
+    assert cli("resume=run", "rounds=12", "strategy.switch_round=5").code == 0
     assert cli(*run, "rounds=12", "strategy.switch_round=5", "hydra.run.dir=whole").code == 0
     assert results(here / "run")[1:] == results(here / "whole")[1:]
 
@@ -259,7 +257,7 @@ def test_a_longer_run_is_refused_by_its_budget(cli, here):
 
 REFUSED = [
     (("resume=run", "lr=0.2"), "lr=0.2 would change the resumed run (it has lr=0.1); besides"),
-    (("resume=run", "-m"), "-m would change the resumed run; besides resume= only rounds"),
+    (("resume=run", "-m"), "-m would change the resumed run"),
     (("resume=run", "rounds=20"), "finished after 8 rounds, and no checkpoint to resume from"),
     (("resume=nowhere",), "there is no run and no sweep of fedlocal in this folder"),
     (
@@ -294,10 +292,9 @@ def test_without_a_record_the_origin_compares_the_code(cli, here, dying):
     old = origin.code | {"mine.py": "0"}
     save_origin(here / "run", origin._replace(code=old, versions=origin.versions | {"torch": "1"}))
     outcome = cli("resume=run")
-    assert outcome.code == 2 and "checkpoint.strict=false to resume it anyway" in outcome.err
-    assert "other code: code of mine.py; torch 1 -> " in outcome.err
-    with pytest.warns(UserWarning, match=r"resumed with changed code: code of mine"):
-        assert cli("resume=run", "checkpoint.strict=false").code == 0
+    assert outcome.code == 2 and "checkpoint.strict=false declares" in outcome.err
+    assert "other code: mine.py; torch;" in outcome.err
+    assert "resumed with changed code: mine.py" in cli("resume=run", "checkpoint.strict=false").out
     assert len(read_rows(here / "run")) == 8
 
 
@@ -517,12 +514,11 @@ def test_a_killed_sweep_skips_what_is_finished_and_goes_on_with_the_rest(cli, he
 
 @pytest.mark.extended
 @pytest.mark.usefixtures("no_sweep_report")
-def test_a_sweep_is_not_made_another_one(cli, here):
+def test_a_failed_extension_leaves_a_sweep_finished(cli, here):
     assert cli("-m", *QUICK, "rounds=1,2", "hydra.sweep.dir=sweep").code == 0
-    assert "seed=2 would change the resumed run; besides" in cli("resume=sweep", "seed=2").err
-    assert cli("resume=sweep").out.count("(finished before)") == 2
+    assert "2 of 2 runs are in" in cli("resume=sweep").out
     longer = cli("resume=sweep", "rounds=3")
-    assert longer.code == 2 and "finished after 1 round, and no checkpoint" in longer.err
+    assert longer.code == 2 and "finished after 2 rounds, and no checkpoint" in longer.err
     assert not (here / "sweep/failed.txt").exists()
 
 

@@ -17,7 +17,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 
 import fedlocal
 from fedlocal.cli.check.peak_memory import track_peak_memory
-from fedlocal.config.arguments import quote_for_hydra
+from fedlocal.config.overrides import quote_for_hydra
 from fedlocal.flower.deploy.command import main as deploy
 from fedlocal.runs import loop
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint

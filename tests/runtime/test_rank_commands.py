@@ -70,10 +70,13 @@ def test_a_run_of_srun_resumes_from_the_folder_of_rank_0(tmp_path):
     said, other = srun(2, tmp_path, *SHARED, "hydra.run.dir=cut", **stop)
     assert "interrupted after round 2 of 4; resume with" in said and "resume with" not in other
     copytree(first / "cut", first / "alone")
-    said, other = srun(2, tmp_path, "resume=cut", "rounds=5")
+    for said in srun(2, tmp_path, "resume=cut", "rounds=5", codes=[2, 2]):
+        assert "keep the schedule of the first length with rate.rounds=4" in said
+    longer = "rounds=5", "rate.rounds=4"
+    said, other = srun(2, tmp_path, "resume=cut", *longer)
     assert "resuming after round 2" in said and "2 processes, each" in said and other == ""
     assert "B, including evaluations; the ledger counts" in said
-    (said,) = srun(1, tmp_path, "resume=alone", "rounds=5", variables=plain)
+    (said,) = srun(1, tmp_path, "resume=alone", *longer, variables=plain)
     assert "the run resumes in one process" in said and "resuming after round 2" in said
     torch.testing.assert_close(
         read_models(first / "cut"), read_models(first / "alone"), rtol=0, atol=1e-12

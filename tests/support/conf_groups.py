@@ -3,4 +3,4 @@
 from tests.support.paths import ROOT
 
 CONF = ROOT / "conf"
-GROUPS = sorted(path.name for path in CONF.iterdir() if path.is_dir() and path.name[0] != "_")
+GROUPS = sorted({path.name for path in CONF.iterdir() if path.is_dir()} - {"__pycache__", "hydra"})

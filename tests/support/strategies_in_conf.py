@@ -4,13 +4,16 @@ from functools import cache
 from typing import Any
 
 import pytest
-from hydra import compose, initialize_config_module
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.components import build_configured_strategy as configured
+from fedlocal.config.compose import compose_overrides
+from fedlocal.config.resolvers import register_resolvers
 from fedlocal.slots.strategy import Strategy
 from tests.support.paths import ROOT
 
+# The files that are put in here name the resolvers without a prefix.
+register_resolvers()
 CONF = ROOT / "conf"
 FILES = {path.stem: path.read_text() for path in sorted((CONF / "strategy").glob("*.yaml"))}
 # Another strategy with settings of other groups: tests/strategies/test_settings.py.
@@ -27,8 +30,7 @@ ANY_MODEL = [name for name in NAMES if name not in OF_ADAPTERS]
 
 @cache
 def _composed(*overrides: str) -> DictConfig:
-    with initialize_config_module("conf", version_base="1.3"):
-        return compose("config", overrides=list(overrides))
+    return compose_overrides(overrides).cfg
 
 
 def composed(*overrides: str) -> DictConfig:

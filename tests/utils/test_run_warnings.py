@@ -8,7 +8,6 @@ from contextvars import Context
 import pytest
 
 from fedlocal.cli.check.report import _suppress_output
-from fedlocal.config.data_function import silence_warnings
 from fedlocal.runs.warnings_file import UNREADABLE_MESSAGE, read_warnings, start_saving_warnings
 from fedlocal.utils import run_warnings
 from fedlocal.utils.run_warnings import (
@@ -17,6 +16,7 @@ from fedlocal.utils.run_warnings import (
     collect_warnings,
     get_logger,
     pop_pre_run_warnings,
+    silence_warnings,
     suppress_warnings,
     warn,
 )

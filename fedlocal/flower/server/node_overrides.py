@@ -5,7 +5,7 @@ import re
 import shlex
 from pathlib import Path
 
-from fedlocal.config.aliases import SpellingTranslator
+from fedlocal.config.aliases import respell_files_and_overrides
 from fedlocal.config.compose import compose
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.spelling import ALIAS_PATTERN
@@ -22,7 +22,7 @@ def resolve_override_aliases(overrides: str) -> str:
     if not ALIAS_PATTERN.search(overrides):
         return overrides
     original = shlex.split(overrides)
-    resolved = SpellingTranslator.from_config(compose(overrides).cfg).resolve_overrides(original)
+    resolved = respell_files_and_overrides(compose(overrides).cfg, [], original)
     return overrides if resolved == original else shlex.join(resolved)
 
 

@@ -13,8 +13,10 @@ from fedlocal.config.baselines import (
     is_client_optimizer_config_key,
     is_federated_only_config_key,
 )
+from fedlocal.config.key_roles import Role, list_keys
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.overrides import (
+    CODE,
     NAME,
     REPORT_KEYS,
     SUPERSEDED_RULES,
@@ -34,18 +36,7 @@ DATA_KEYS = ("dataset", "partition", "redundancy", "K", "client")
 # Conditions that only `--compare` makes a part of the method, wherever they were set.
 FIXED_CONDITIONS = (*DATA_KEYS, "attack", "participation", "availability", "faults", "privacy")
 # All conditions; a run's name or `per_strategy` makes one of the further ones a part of the method.
-CONDITIONS = (
-    *FIXED_CONDITIONS,
-    "H",
-    "steps",
-    "rounds",
-    "model",
-    "loss",
-    "clock",
-    "deadline",
-    "repeat",
-    *REPORT_KEYS,
-)
+CONDITIONS = (*list_keys(Role.CONDITION), "client", "repeat", *REPORT_KEYS)
 # Config groups of schedules that only some methods have. Every method has `rate`.
 OPTIONAL_SCHEDULES = ("outer_rate", "period")
 
@@ -134,7 +125,7 @@ def split_comparison_keys(
         keys = [*_intersect_keys([NAME], varied_named), *varied_unnamed]
 
     def is_method_key(key: str) -> bool:
-        if key in (NAME, SUPERSEDED_RULES):
+        if key in (NAME, SUPERSEDED_RULES, CODE):
             return True
         if any(key == one or key.startswith(f"{one}.") for one in compared_keys):
             return True

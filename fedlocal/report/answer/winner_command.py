@@ -3,8 +3,8 @@
 from contextlib import suppress
 from math import isclose
 
-from fedlocal.config.arguments import build_searchpath_override
-from fedlocal.config.baselines import MATCHED_JOBS, override_key
+from fedlocal.config.baselines import MATCHED_JOBS
+from fedlocal.config.overrides import override_key, read_search_path
 from fedlocal.config.per_strategy import drop_per_strategy_overrides
 from fedlocal.migrations import read_stored
 from fedlocal.report.analysis.target import get_target_metric
@@ -66,7 +66,7 @@ def _list_search_path(run: FinishedRun) -> list[str]:
     """Return the override for the user's config folders, such as that of `--config-dir`."""
     with suppress(KeyError, TypeError):
         record = read_hydra_yaml(run.folder, "hydra")
-        return build_searchpath_override(record["hydra"]["runtime"]["config_sources"])
+        return read_search_path(record["hydra"])
     return []
 
 

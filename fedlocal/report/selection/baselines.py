@@ -13,9 +13,8 @@ from fedlocal.config.baselines import (
     MATCHED_JOBS,
     SCHEDULE_KEYS,
     is_federated_only_config_key,
-    is_under_any_key,
-    override_key,
 )
+from fedlocal.config.overrides import is_under_any_key, override_key
 from fedlocal.config.per_strategy import parse_strategy_setting
 from fedlocal.report.overrides import get_run_setting_text
 from fedlocal.report.runs import FinishedRun

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from fedlocal.report.analysis.by_client import list_runs_without_predictions, read_run_predictions
+from fedlocal.report.overrides import CODE, add_setting
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.runs.record.comparison import (
     compare_code,
@@ -13,6 +14,7 @@ from fedlocal.runs.record.comparison import (
 )
 from fedlocal.runs.record.record import (
     ARRAY_PREFIX,
+    ATTRIBUTE_PREFIX,
     INITIAL_MODEL,
     VARIABLE_PREFIX,
     RunRecord,
@@ -28,6 +30,39 @@ _MAX_LISTED_RUNS = 12
 _SEED_DEPENDENT_SUFFIXES = "seed", "attack.clients", INITIAL_MODEL
 
 
+def mark_code_versions(runs: list[FinishedRun]) -> list[FinishedRun]:
+    """Separate runs that used different versions of the user's code by the added setting `code`."""
+    records = {run.folder: record for run in runs if (record := load_record(run.folder))}
+    if not (edited := _number_code_versions(records)):
+        return runs
+    # A run that lacks a file joins those of its first version.
+    own = [tuple(numbers.get(run.folder, 1) for numbers in edited.values()) for run in runs]
+    codes = {one: str(number) for number, one in enumerate(dict.fromkeys(own), 1)}
+    return [add_setting(run, CODE, codes[one]) for run, one in zip(runs, own, strict=True)]
+
+
+def _number_code_versions(records: _Records) -> dict[str, dict[Path, int]]:
+    """Return the version that each run used, for each file or definition that has several.
+
+    An edit that was declared harmless makes no new version. Values are left out, since they may
+    follow the seed.
+    """
+    # The digests that count as the same, by the name and each of them.
+    equal = dict[tuple[str, str], frozenset[str]]()
+    for name, *pair in {(*one,) for record in records.values() for one in record.accepted}:
+        joined = frozenset(pair).union(*(equal.get((name, one), ()) for one in pair))
+        equal |= {(name, one): joined for one in joined}
+    versions = dict[str, dict[frozenset[str], int]]()
+    used = dict[str, dict[Path, int]]()
+    for folder, record in records.items():
+        for name, digest in record.code.items():
+            if not name.startswith((VARIABLE_PREFIX, ATTRIBUTE_PREFIX)):
+                known = versions.setdefault(name, {})
+                version = equal.get((name, digest), frozenset([digest]))
+                used.setdefault(name, {})[folder] = known.setdefault(version, len(known) + 1)
+    return {name: numbers for name, numbers in used.items() if len(versions[name]) > 1}
+
+
 def list_provenance_mismatch_notes(groups: list[Group]) -> list[str]:
     """Return notes on averaged or compared runs whose recorded code, model or settings differ."""
     runs = [run for group in groups for run in group.runs]
@@ -39,9 +74,9 @@ def list_provenance_mismatch_notes(groups: list[Group]) -> list[str]:
         f" in {_format_differing_item_names(entries, [*firsts, *others], records)}"
         for entries, (firsts, others) in pooled.items()
     ]
-    notes += _describe_differing_source_files(
-        recorded, records, {name for one in pooled for name in one}
-    )
+    if edited := _number_code_versions(records):
+        names = _format_differing_item_names(edited, recorded, records)
+        notes.append(f"the runs differ in {names}; the setting {CODE} separates their versions")
     notes += _describe_code_edits_before_resume(recorded, records)
     notes += _list_unrecorded_code_notes(groups, records)
     return [*notes, *_describe_missing_predictions(groups)]
@@ -94,36 +129,21 @@ def _list_provenance_differences(
     """Name the recorded code, layers and settings in which two runs differ, apart from seeds."""
     first_record = records[reference_run.folder]
     other_record = records[other_run.folder]
-    entries = compare_code(first_record, other_record)
-    entries += ["the code of fedlocal"] * (first_record.version != other_record.version)
+    entries = ["the code of fedlocal"] * (first_record.version != other_record.version)
     layers = compare_layers(first_record, other_record)
     if (reference_run.folder / ORIGIN).exists():
         # Under one configuration, sizes and other values follow the seed or the fold.
         entries += [
             path for path in layers if path in first_record.layers or path in other_record.layers
         ]
-        return tuple(name for name in entries if not name.startswith(VARIABLE_PREFIX))
+        return tuple(entries)
     changes = layers | compare_settings(first_record, other_record)
+    code = compare_code(first_record, other_record)
+    entries += [name for name in code if name.startswith((VARIABLE_PREFIX, ATTRIBUTE_PREFIX))]
     entries += [key for key, change in changes.items() if not change.startswith(ARRAY_PREFIX)]
     return tuple(
         name for name in entries if not name.lower().rstrip("']").endswith(_SEED_DEPENDENT_SUFFIXES)
     )
-
-
-def _describe_differing_source_files(
-    runs: list[FinishedRun], records: _Records, reported_files: set[str]
-) -> Iterator[str]:
-    """Yield a note per source file that differs between runs and is not in `reported_files`."""
-    versions_by_file = dict[str, dict[str, list[FinishedRun]]]()
-    for run in runs:
-        for name, digest in records[run.folder].code.items():
-            if name.endswith(".py") and name not in reported_files:
-                versions_by_file.setdefault(name, {}).setdefault(digest, []).append(run)
-    for name, versions in versions_by_file.items():
-        firsts, *later = versions.values()
-        if others := [run for some in later for run in some]:
-            entry = _format_differing_item_names([name], [*firsts, *others], records)
-            yield f"{_format_run_labels(firsts)} and {_format_run_labels(others)} differ in {entry}"
 
 
 def _describe_code_edits_before_resume(runs: list[FinishedRun], records: _Records) -> Iterator[str]:

@@ -121,7 +121,7 @@ class _UserCodeCollector:
                 )
             elif (
                 not self._is_mutated(name)
-                and (text := format_comparable_variable(name, value)) is not None
+                and (text := format_comparable_variable(value)) is not None
             ):
                 self._add_text(f"{VARIABLE_PREFIX} {name}", text)
 

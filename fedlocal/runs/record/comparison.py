@@ -1,14 +1,18 @@
-"""Compare two records, and decide whether a stored run may continue."""
+"""Compare two records, and decide whether a stored run may continue or be reused."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from fedlocal.runs.record.record import CLASS_KEY, MODEL_CONSTANTS, RunRecord
+from fedlocal.runs.record.record import ATTRIBUTE_PREFIX, CLASS_KEY, MODEL_CONSTANTS, RunRecord
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
+# The stored and the present digest or version, by the name of a file, definition or library.
+Edits = dict[str, tuple[str, str]]
+RERUN_ADVICE = "checkpoint.rerun_stale=true computes it again"
+STALE_ADVICE = f"{RERUN_ADVICE}, and checkpoint.strict=false declares the change harmless"
 # Number of differences that a message lists.
 _MAX_DIFFERENCES = 8
 _NO_LAYER = {CLASS_KEY: "none"}
@@ -19,9 +23,8 @@ def compare_settings(stored: RunRecord, current: RunRecord) -> dict[str, str]:
 
     Settings that only one record has are ignored, since fedlocal versions differ in their keys.
     """
-    changes = _compare_common_keys(stored.settings, current.settings)
-    changes.pop(MODEL_CONSTANTS, None)
-    return changes
+    changes = compare_common_keys(stored.settings, current.settings)
+    return {key: " -> ".join(pair) for key, pair in changes.items() if key != MODEL_CONSTANTS}
 
 
 def compare_layers(stored: RunRecord, current: RunRecord) -> dict[str, str]:
@@ -34,27 +37,37 @@ def compare_layers(stored: RunRecord, current: RunRecord) -> dict[str, str]:
     for path in stored.layers | current.layers:
         old = stored.layers.get(path, _NO_LAYER)
         new = current.layers.get(path, _NO_LAYER)
-        for key, change in _compare_common_keys(old, new).items():
-            changes[path if key == CLASS_KEY else f"{path}.{key}"] = change
+        for key, pair in compare_common_keys(old, new).items():
+            changes[path if key == CLASS_KEY else f"{path}.{key}"] = " -> ".join(pair)
     return changes
 
 
-def compare_code(stored: RunRecord, current: RunRecord) -> list[str]:
-    """Name the user's files, functions and variables that differ between two runs."""
-    return [
-        name
-        for name in stored.code | current.code
-        if stored.code.get(name) != current.code.get(name)
-    ]
+def compare_code(stored: RunRecord, current: RunRecord) -> Edits:
+    """Return the user's files, definitions and values that differ between two runs.
+
+    A file that only one of them has was imported by an edited one, or named by a changed setting.
+    Another version of fedlocal may record other values.
+    """
+    names = [name for name in stored.code | current.code if not name.endswith(".py")]
+    absent = dict.fromkeys(names if stored.version == current.version else (), "none")
+    return compare_common_keys(absent | stored.code, absent | current.code)
 
 
-def _compare_common_keys(stored: Mapping[str, str], current: Mapping[str, str]) -> dict[str, str]:
-    """Return `old -> new` for each key that both mappings have with different values."""
-    return {
-        key: f"{old} -> {current[key]}"
-        for key, old in stored.items()
-        if current.get(key, old) != old
-    }
+def compare_common_keys(stored: Mapping[str, str], current: Mapping[str, str]) -> Edits:
+    """Return both values of each key that two mappings have with different values."""
+    return {key: (old, current[key]) for key, old in stored.items() if current.get(key, old) != old}
+
+
+def drop_accepted_edits(edits: Edits, record: RunRecord | None) -> Edits:
+    """Return the edits that the user has not declared harmless for a run."""
+    accepted = [(name, {*pair}) for name, *pair in record.accepted] if record else []
+    return {name: pair for name, pair in edits.items() if (name, {*pair}) not in accepted}
+
+
+def accept_edits(record: RunRecord, edits: Edits) -> RunRecord:
+    """Return a record that holds these edits as harmless."""
+    added = [[name, *pair] for name, pair in drop_accepted_edits(edits, record).items()]
+    return replace(record, accepted=[*record.accepted, *added])
 
 
 def format_changes(changes: Mapping[str, str]) -> str:
@@ -69,63 +82,55 @@ def join_differences(lines: Collection[str]) -> str:
 
 
 def explain_resume_refusal(
-    stored: RunRecord,
-    current: RunRecord,
-    has_rounds_left: bool = True,
-    strict: bool = True,
-    lenient_option: str = "checkpoint.strict=false",
+    stored: RunRecord, current: RunRecord, has_rounds_left: bool, strict: bool, advice: str
 ) -> str:
-    """Return why changed layers or user code forbid resuming a stored run; "" if they do not.
+    """Return why changed layers or user code forbid using a stored run; "" if they do not.
 
     Args:
         stored: Record of the stored run.
         current: Record of the run that would resume it.
         has_rounds_left: Whether further rounds would be trained. A differentially private run then
             allows no code change at all.
-        strict: False accepts other attributes of the same layers, unless the run is private.
-        lenient_option: How the user turns `strict` off, for the message.
+        strict: False accepts other code, and other attributes of the same layers.
+        advice: How the user turns `strict` off, for the message.
     """
     layers = compare_layers(stored, current)
     is_private = stored.is_private or current.is_private
     can_accept = not is_private and _get_layer_classes(stored) == _get_layer_classes(current)
-    if layers and _has_same_library_versions(stored, current) and (strict or not can_accept):
-        advice = f". If these attributes do not affect the model, {lenient_option} only warns"
+    # An upgrade of a library may restructure the layers of the same model.
+    is_comparable = not compare_common_keys(stored.libraries, current.libraries)
+    if layers and is_comparable and (strict or not can_accept):
         data = ", and the data differ" if stored.data != current.data else ""
+        alternative = f". Or else {advice}" if can_accept and not data else ""
         return (
             f"holds another run, with other layers: {format_changes(layers)}{data}; use the same"
-            f" model as before, or another folder{advice if can_accept and not data else ''}"
+            f" model as before, or another folder{alternative}"
         )
-    settings = compare_settings(stored, current)
+    code = compare_code(stored, current)
     # Without an edit, the values of one command differ only by the rounding of two processors.
-    edited = _compare_common_keys(stored.code, current.code)
-    if edited and settings and stored.version == current.version:
+    settings = compare_settings(stored, current) if stored.version == current.version else {}
+    if settings and (edited := compare_common_keys(stored.code, current.code)):
         return (
             f"holds another run: {format_changes(settings)}, after a change of"
             f" {join_differences(edited)}; undo that change, or use another folder"
         )
-    if (
-        has_rounds_left
-        and stored.is_private
-        and (changes := [*compare_code(stored, current), *layers])
-    ):
+    if has_rounds_left and stored.is_private and (code or layers):
         return (
-            f"holds a private run of other code: {join_differences(changes)}. Repeating a round"
-            " with the same noise would reveal the clients' data; undo the change, or run again"
-            " in another folder"
+            f"holds a private run of other code: {join_differences([*code, *layers])}. Repeating a"
+            " round with the same noise would reveal the clients' data; undo the change, or run"
+            " again in another folder"
         )
+    edits = [
+        one for one in drop_accepted_edits(code, stored) if not one.startswith(ATTRIBUTE_PREFIX)
+    ]
+    if edits and strict and not settings:
+        advice = "undo the change, or run in another folder" if is_private else advice
+        return f"holds a run of other code: {join_differences(edits)}; {advice}"
     return ""
 
 
 def _get_layer_classes(record: RunRecord) -> dict[str, str]:
     return {path: settings[CLASS_KEY] for path, settings in record.layers.items()}
-
-
-def _has_same_library_versions(stored: RunRecord, current: RunRecord) -> bool:
-    """Return whether the libraries that define the layers have the same versions in both records.
-
-    If not, an upgrade may have restructured the layers of the same model.
-    """
-    return not _compare_common_keys(stored.libraries, current.libraries)
 
 
 def record_resume_changes(
@@ -136,7 +141,8 @@ def record_resume_changes(
     Returns:
         A copy of `current` whose `edits` map each changed item to the first round that it affects.
     """
-    changes = [*compare_code(stored, current), *compare_layers(stored, current)]
+    code = compare_code(stored, current)
+    changes = [*code, *compare_layers(stored, current)]
     if stored.version != current.version:
         changes += compare_settings(stored, current)
     if changes:
@@ -147,13 +153,14 @@ def record_resume_changes(
             completed_rounds + 1,
             join_differences(changes),
         )
-    return replace(current, edits=dict.fromkeys(changes, completed_rounds + 1) | stored.edits)
+    edits = dict.fromkeys(changes, completed_rounds + 1) | stored.edits
+    return accept_edits(replace(current, edits=edits, accepted=stored.accepted), code)
 
 
-def warn_of_outdated_results(folder: Path, stored: RunRecord, current: RunRecord) -> None:
-    """Warn if a finished run's results are reused although code, model, settings or data differ."""
-    changes = [*compare_code(stored, current), *compare_layers(stored, current)]
-    changes += compare_settings(stored, current)
+def record_reuse_changes(folder: Path, stored: RunRecord, current: RunRecord) -> RunRecord:
+    """Warn of the changes despite which a finished run is reused, and return its new record."""
+    code = drop_accepted_edits(compare_code(stored, current), stored)
+    changes = [*code, *compare_layers(stored, current), *compare_settings(stored, current)]
     if stored.data != current.data:
         changes.append("the data or their partition")
     if changes:
@@ -163,3 +170,4 @@ def warn_of_outdated_results(folder: Path, stored: RunRecord, current: RunRecord
             folder,
             join_differences(changes),
         )
+    return accept_edits(stored, code)

@@ -13,8 +13,8 @@ from fedlocal.runs.record.data import digest_run_data
 from fedlocal.runs.record.layers import NetworkDescription
 from fedlocal.runs.record.names import get_full_name, get_module_name
 from fedlocal.runs.record.record import (
+    ATTRIBUTE_PREFIX,
     INITIAL_MODEL,
-    VARIABLE_PREFIX,
     RunRecord,
     digest_text,
 )
@@ -58,7 +58,7 @@ def create_run_record(
         [*reader.definitions, *model_description.definitions], import_paths, packages
     )
     code |= {
-        f"{VARIABLE_PREFIX} {name}": digest_text(text)
+        f"{ATTRIBUTE_PREFIX} {name}": digest_text(text)
         for name, text in model_description.private_attributes.items()
     }
     return RunRecord(

@@ -1,5 +1,6 @@
 """Describe a model's layers and their settings."""
 
+import re
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -27,6 +28,8 @@ from fedlocal.utils.user_code import get_top_level_package, is_fedlocal_module, 
 
 # Levels of attributes and containers in which a layer's arrays are found.
 _MAX_ARRAY_DEPTH = 4
+# A text that says where a layer or its files are, and not what it computes.
+_PATH_OR_DEVICE = re.compile(r"[/\\]|^(cpu|cuda|mps|xpu)(:\d+)?$")
 
 
 @dataclass(frozen=True)
@@ -78,11 +81,10 @@ def describe_model_layers(model: Any) -> NetworkDescription:
         for name, value in _iter_layer_settings(layer, mentions[type(layer)], seen_ids):
             if callable(value):
                 network.definitions.append(value)
-            text = (
-                _get_short_name(value)
-                if is_class_or_function(value)
-                else format_comparable_variable(name, value)
-            )
+            if isinstance(value, str) and _PATH_OR_DEVICE.search(value):
+                continue
+            is_named = is_class_or_function(value)
+            text = _get_short_name(value) if is_named else format_comparable_variable(value)
             may_be_cache = name.startswith("_") or isinstance(value, Tensor | np.ndarray)
             if text is not None and may_be_cache:
                 network.private_attributes[f"{path}.{name}"] = text

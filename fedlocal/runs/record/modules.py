@@ -2,13 +2,14 @@
 
 import os
 import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
 
+from fedlocal.runs.record.comparison import Edits, compare_common_keys
 from fedlocal.runs.record.record import digest_text
 from fedlocal.runs.record.syntax import (
     UNKNOWN_DIGEST,
@@ -19,7 +20,12 @@ from fedlocal.runs.record.syntax import (
     select_import_time_statements,
 )
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.user_code import SCRIPT_NAMES, is_core_library, is_user_file
+from fedlocal.utils.user_code import (
+    SCRIPT_NAMES,
+    get_top_level_package,
+    is_core_library,
+    is_user_file,
+)
 
 log = get_logger(__name__)
 
@@ -58,6 +64,14 @@ def digest_user_source_files(
                 with suppress(ImportError):
                     pending |= {resolve_name(imported, parent)} - seen
     return digests
+
+
+def list_file_edits(code: Mapping[str, str]) -> Edits:
+    """Return the files among a record's `code` that have changed, without importing any."""
+    files = (name.removesuffix(".py") for name in code if name.endswith(".py"))
+    modules = {name.removesuffix("/__init__").replace("/", ".") for name in files}
+    packages = {*map(get_top_level_package, modules)}
+    return compare_common_keys(code, digest_user_source_files(modules, packages))
 
 
 def _iter_user_submodules(package: str, user_packages: Collection[str]) -> Iterator[str]:

@@ -22,6 +22,8 @@ MODEL_CONSTANTS = "model constants"
 ARRAY_PREFIX = "array"
 # Prefix of an entry of the code that holds a variable.
 VARIABLE_PREFIX = "the value of"
+# Prefix of one that holds an attribute of a layer, which may be a cache.
+ATTRIBUTE_PREFIX = "the attribute"
 _CHECKSUM = "checksum"
 
 
@@ -40,6 +42,7 @@ class RunRecord:
         libraries: The versions of the libraries that define the layers.
         code: A digest of each of the user's files, and of each definition in a script.
         edits: The first affected round of each item that had changed when the run was resumed.
+        accepted: The name and both digests of each edit that was declared harmless.
         superseded_rules: Names of the rules of `migrations.rules` that the run may have kept.
     """
 
@@ -51,6 +54,7 @@ class RunRecord:
     libraries: dict[str, str]
     code: dict[str, str]
     edits: dict[str, int] = field(default_factory=dict)
+    accepted: list[list[str]] = field(default_factory=list)
     superseded_rules: Sequence[str] = ()
 
 

@@ -1,6 +1,5 @@
 """Find the plain settings inside a variable or an attribute that the user's code reads."""
 
-import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -22,9 +21,6 @@ IGNORED_ATTRIBUTES = {
     "support_avx512bf16_for_cpu",
     "transformers_version",
 }
-_PATH_OR_DEVICE = re.compile(r"[/\\]|^(cpu|cuda|mps|xpu)(:\d+)?$")
-_PATH_NAME = re.compile(r"(path|dir|directory|file|filename|folder|root)s?$", re.IGNORECASE)
-_DEVICE_NAME = re.compile(r"device|\bgpu", re.IGNORECASE)
 # Values up to which an array counts as a setting, as class weights do.
 _MAX_VALUES = 4096
 # Items up to which a container is searched for functions.
@@ -86,26 +82,15 @@ def _get_referenced_members(
     }
 
 
-def format_comparable_variable(name: str, value: Any) -> str | None:
-    """Format a variable's value for comparison between runs; None if it is not to be compared.
+def format_comparable_variable(value: Any) -> str | None:
+    """Format numbers, strings, their collections and small arrays; return None for other values.
 
-    Numbers, strings, their collections and small arrays are formatted. Other objects give None, as
-    do file paths and devices, which are recognized by the value or by the variable's `name`.
-
-    >>> format_comparable_variable("mode", "sum")
-    "'sum'"
-    >>> format_comparable_variable("cache_dir", "a"), format_comparable_variable("x", "a/b")
-    (None, None)
+    >>> format_comparable_variable("sum"), format_comparable_variable(Tensor([1]).device)
+    ("'sum'", None)
     """
     if type(value) in (Tensor, np.ndarray) and not getattr(value, "requires_grad", False):
         # Sparse and meta tensors, and those that a transform has left behind, have no values.
         with suppress(RuntimeError):
             return format_plain_value(value.tolist()) if prod(value.shape) <= _MAX_VALUES else None
-    items = value if isinstance(value, list | tuple) else [value]
-    if len(items) > _MAX_VALUES or _DEVICE_NAME.search(name):
-        return None
-    texts = [item for item in items if isinstance(item, str)]
-    is_path_or_device = any(map(_PATH_OR_DEVICE.search, texts)) or (
-        texts and _PATH_NAME.search(name)
-    )
-    return None if is_path_or_device else format_plain_value(value)
+    is_large = isinstance(value, list | tuple) and len(value) > _MAX_VALUES
+    return None if is_large else format_plain_value(value)

@@ -125,7 +125,7 @@ def test_windows_skips_what_it_lacks(monkeypatch):
 
 def test_every_method_and_group_is_among_the_cases():
     assert {f"strategy={name}" for name in NAMES} <= CASES.keys()
-    on_host = {"dataset", "partition", "tracking", "experiment", "runtime", "__pycache__"}
+    on_host = {"dataset", "partition", "tracking", "experiment", "runtime", "hydra", "__pycache__"}
     assert {path.name for path in CONF.iterdir() if path.is_dir()} - on_host == {*cases.GROUPS}
     assert {*cases._REQUIRED_OVERRIDES, *report.REPRODUCIBILITY_CASES} <= CASES.keys()
     assert {*list_quick_cases()} <= {*CASES.values()} and len(list_quick_cases()) == 10

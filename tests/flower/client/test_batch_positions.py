@@ -48,6 +48,6 @@ def test_a_handed_over_composition_takes_the_order_that_the_server_appends(monke
     line = "strategy=vrl_sgd K=4"
     expected = compose(f"{line} batch_order=round")
     monkeypatch.setitem(KNOWN_COMPOSITIONS, line, pickle.dumps(compose(line)))
-    monkeypatch.delattr("fedlocal.config.compose.hydra_compose")
+    monkeypatch.delattr("fedlocal.config.compose.compose_run")
     assert compose(f"{line} batch_order=round") == expected
     assert compose(line).cfg.batch_order == "auto"

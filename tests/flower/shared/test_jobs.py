@@ -234,9 +234,10 @@ def test_a_search_and_a_resumed_sweep_share_an_engine(sweep, cli, engines):
 
 
 def test_resumes_and_reports_ignore_reuse(sweep, cli, engines):
-    sweep("model=logistic", "seed=0,1")
+    sweep("model=logistic", "seed=0,1,2")
     hashes = read_hashes(Path("sweep"))
-    Path("sweep/1/summary.json").unlink()
+    for job in (1, 2):
+        Path(f"sweep/{job}/summary.json").unlink()
     # The copy of conf/ in a sweep of 0.9 lacks the key.
     stored = json.loads(Path("sweep/stored_conf.json").read_text())
     option = stored["files"]["runtime/flower.yaml"]

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from fedlocal.jobs.stored_settings import StoredRun, select_fixed_keys
 from fedlocal.report.command import main as report
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, cells, method_folder
@@ -36,15 +37,21 @@ def bold(folder: Path, *options: str) -> list[list[str]]:
 
 
 @pytest.fixture
-def grown(cli, here):
-    """Extend a sweep of one method, and add another method to it."""
+def grown(cli, here, monkeypatch):
+    """Extend a sweep of one method as 0.10 did, and add another method to it."""
+    list_changes = StoredRun.list_changes
+
+    def list_free_changes(*arguments):
+        changes = list_changes(*arguments)
+        return [key for key in changes if key not in select_fixed_keys(changes)]
+
+    monkeypatch.setattr(StoredRun, "list_changes", list_free_changes)
 
     def grow(*settings: str, first: str = "local_sgd") -> Path:
         assert cli(*SWEEP, *settings, f"strategy={first}", "rounds=2").code == 0
         added = "muloco" if first == "diloco" else "fedavg"
         outcome = cli(*SWEEP, *settings, f"strategy={first},{added}", "rounds=4")
         assert outcome.code == 0, outcome.err
-        (here / "told.txt").write_text(outcome.err)
         return here / "sweep"
 
     return grow
@@ -76,7 +83,6 @@ def grown(cli, here):
 )
 def test_an_extended_schedule_is_kept_apart(grown, capsys, given, first, kept):
     sweep = grown(*given.split(), first=first)
-    assert f"began with 2 rounds and keeps {kept} " in (sweep.parent / "told.txt").read_text()
     assert [row["scheduled_for"] for row in rows(sweep / "summary.csv")] == ["2 rounds", ""]
     assert bold(sweep) == []
     capsys.readouterr()

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from fedlocal.config.errors import ConfigError
@@ -111,7 +112,7 @@ ENTRIES = "command", "sweep", "flower", "simulate", "script"
 
 
 class Edit(NamedTuple):
-    """effect: "quiet", "warns", "refused", or "named" for an edit that only commands refuse.
+    """effect: "quiet", "refused", or "named" for an edit of the file that may be the script.
 
     entry: Part of the message. in_script: That part if mine.py is the script; "" if it is quiet.
     """
@@ -129,7 +130,7 @@ def edit_mine(old, new, in_script):
 
 
 def edit_import(file, old, new):
-    return Edit(file, old, new, "warns", file)
+    return Edit(file, old, new, "refused", file)
 
 
 def edit_layer(old, new, entry):
@@ -154,7 +155,7 @@ EDITS = {
     "module of a package": edit_import("tools/functions.py", "x *", "x +"),
     "import of an import": edit_import("tools/numbers.py", "1.0", "2.0"),
     "import in a function": edit_import("late.py", "1.0", "2.0"),
-    "new import": Edit("late.py", "WEIGHT", "import plots\nWEIGHT", "warns", "plots.py"),
+    "new import": Edit("late.py", "WEIGHT", "import plots\nWEIGHT", "refused", "late.py"),
     "forward": edit_mine("self.body(x)", "self.body(-x)", "Net.forward in the script"),
     "hook of a layer": edit_mine("output * 1.0", "output * 0.5", "scale_output in the script"),
     "hook of the method": edit_mine("[:2]", "[:1]", " in the script"),
@@ -260,8 +261,8 @@ def expect_effect(edit, entry):
     if edit.effect != "named":
         return edit.effect, edit.entry
     if entry == "script":
-        return "warns" if edit.in_script else "quiet", edit.in_script
-    return "warns" if entry == "simulate" else "refused", edit.entry
+        return "refused" if edit.in_script else "quiet", edit.in_script
+    return "refused", edit.entry
 
 
 @pytest.mark.parametrize(("name", "entry", "kind"), SAMPLED)
@@ -278,29 +279,26 @@ def test_an_edit_between_two_runs(project, here, monkeypatch, name, entry, kind)
     refusal, output = project(entry, kind, 1 if is_reused else 2)
     warnings = [line for line in output.splitlines() if "if they affect the results" in line]
     effect, part = expect_effect(EDITS[name], entry)
-    assert (bool(refusal), len(warnings)) == (effect == "refused", effect == "warns"), refusal
-    assert part in refusal + "".join(warnings)
+    assert (bool(refusal), warnings) == (effect == "refused", []), refusal
+    assert part in refusal or (entry in ("command", "sweep") and EDITS[name].file in refusal)
 
 
-def test_a_table_names_the_runs_that_it_pools(project):
+def test_a_table_separates_runs_of_other_code(project):
     project("sweep", "hooks", 1)
     apply_edit(EDITS["comment"])
-    Path("settings.txt").write_text("seed=0,1 lr=0.1 batch_size=4")
-    assert "differ" not in project("sweep", "hooks", 1)[1]
+    assert "differ" not in project("sweep", "hooks", 1, "seed=1")[1]
     apply_edit(EDITS["import of an import"])
-    Path("settings.txt").write_text("seed=0,1,2 lr=0.1 batch_size=4")
-    note = "means pool runs 0, 1 with run 2, which differ in tools/numbers.py"
-    assert note in " ".join(project("sweep", "hooks", 1)[1].split())
-    assert note in Path("run/summary.md").read_text()
-    assert "runs 0, 1: the run is finished and keeps" in Path("run/warnings.md").read_text()
+    assert "the runs differ in tools/numbers.py" in project("sweep", "hooks", 1, "seed=2")[1]
+    assert pd.read_csv("run/groups.csv").code.tolist() == [1, 2]
+    assert project("sweep", "hooks", 1, "seed=0,1 checkpoint.strict=false")[0] == ""
+    assert len(pd.read_csv("run/groups.csv")) == 1
 
 
-def test_a_table_names_rows_of_other_code_and_runs_that_changed_midway(project):
+def test_a_table_names_runs_that_changed_midway(project):
     project("sweep", "slots", 1)
     apply_edit(EDITS["import in a function"])
-    Path("settings.txt").write_text("seed=0 lr=0.1,0.2 batch_size=4")
-    assert "run 0 and run 1 differ in late.py" in project("sweep", "slots", 1)[1]
-    assert "run 0 resumed after a change of late.py" in project("sweep", "slots", 2)[1]
+    output = project("sweep", "slots", 2, "checkpoint.strict=false")[1]
+    assert "run 0 resumed after a change of late.py" in output
 
 
 def test_a_named_module_may_change_if_the_user_says_so(project):
@@ -311,11 +309,13 @@ def test_a_named_module_may_change_if_the_user_says_so(project):
     assert load_record(Path("run")).edits == {"mine.py": 2}
 
 
-def test_a_finished_call_warns_every_time(project):
+def test_a_finished_call_remembers_a_harmless_edit(project):
     project("script", "slots", 1)
     apply_edit(EDITS["loss"])
-    for _ in range(2):
-        assert "despite changes: loss in the script" in project("script", "slots", 1)[1]
+    assert "other code: loss in the script" in project("script", "slots", 1)[0]
+    lenient = "checkpoint=fedlocal.Checkpointing(strict=False)"
+    assert "despite changes: loss in the script" in project("script", "slots", 1, lenient)[1]
+    assert project("script", "slots", 1) == ("", "")
 
 
 PRIVATE = "privacy=client privacy.clip=1 privacy.noise=9 privacy.delta=1e-3 checkpoint.keep=true"
@@ -341,7 +341,10 @@ def test_a_private_run_is_refused_after_any_edit(private_project, entry, privacy
     apply_edit(EDITS["comment"])
     assert private_project(entry, "slots", 2, privacy)[0] == ""
     apply_edit(EDITS["import in a function"])
-    assert "private run of other code: late.py" in private_project(entry, "slots", 3, privacy)[0]
+    assert "other code: late.py" in private_project(entry, "slots", 3, privacy)[0]
+    lenient = f"{privacy}, checkpoint=fedlocal.Checkpointing(strict=False)"
+    given = lenient if entry == "script" else f"{privacy} checkpoint.strict=false"
+    assert "may repeat a round with other code" in private_project(entry, "slots", 3, given)[0]
 
 
 def test_private_rounds_without_a_checkpoint_are_not_repeated_with_other_code(private_project):
@@ -349,13 +352,15 @@ def test_private_rounds_without_a_checkpoint_are_not_repeated_with_other_code(pr
     for name in ("summary.json", "SHA256SUMS", "checkpoint/state.pt"):
         Path("run", name).unlink()
     apply_edit(EDITS["import in a function"])
-    assert "private run of other code" in private_project("command", "slots", 1, PRIVATE)[0]
+    for choice in ("", "checkpoint.strict=false", "checkpoint.rerun_stale=true"):
+        refusal, _ = private_project("command", "slots", 1, f"{PRIVATE} {choice}")
+        assert "private run of other code" in refusal
 
 
 def test_a_table_only_counts_the_changes_of_private_runs(private_project):
     private_project("sweep", "slots", 1, PRIVATE)
     apply_edit(EDITS["import in a function"])
-    Path("settings.txt").write_text("seed=0,1 lr=0.1 batch_size=4")
+    Path("settings.txt").write_text("seed=1 lr=0.1 batch_size=4")
     private_project("sweep", "slots", 1, PRIVATE)
     table = Path("run/summary.md").read_text()
     assert "differ in 1 item of a private record" in table and "late.py" not in table

@@ -45,7 +45,8 @@ class Configured(nn.Module):
         self.args = args
         self.activation = torch.relu
         self.device = "cuda:1"
-        self.log_dir = "logs"
+        self.log_dir = "runs/logs"
+        self.device_dropout = 0.25
         self.weights = Path("weights.pt")
         self._calls = 0
 
@@ -56,6 +57,7 @@ class Configured(nn.Module):
 def test_a_layer_has_the_plain_settings_that_it_uses():
     network = describe_model_layers(Configured(Namespace(rate=0.5, rounds=10)))
     expected = {"class": "Configured", "args.rate": "0.5", "activation": "relu"}
+    expected["device_dropout"] = "0.25"
     assert network.layers == {"model": expected}
     assert network.private_attributes == {"model._calls": "0"}
 
@@ -164,7 +166,11 @@ def digest_cell(monkeypatch, source, name):
         ("seen = [{}]\ndef loss(x): seen.append(x)", False),
         ("calls = {}\ndef loss(x):\n global calls\n calls += 1", False),
         ("x = {}\ndef loss(x): return x", False),
-        ("place = 'cuda:{}'\ndef loss(x): return x.to(place)", False),
+        ("place = 'cuda:{}'\ndef loss(x): return x.to(place)", True),
+        ("device_smoothing = {}\ndef loss(x): return x * device_smoothing", True),
+        ("profile = 'a/{}'\ndef loss(x): return profile", True),
+        ("place = torch.device('cuda:{}')\ndef loss(x): return x.to(place)", False),
+        ("from pathlib import Path\nplace = Path('{}')\ndef loss(x): return place", False),
     ],
 )
 def test_edits_in_a_notebook(monkeypatch, source, counts):

@@ -1,6 +1,6 @@
 """Shortcuts within Hydra and OmegaConf, which otherwise take a fifth of the tests' time.
 
-Each shortcut gives the library's own result, which `tests/harness/test_composed_once.py` checks.
+Each shortcut gives the library's own result, which `tests/harness/test_hydra_shortcuts.py` checks.
 None of them skips any code of fedlocal.
 """
 
@@ -15,11 +15,14 @@ from hydra import version
 from hydra._internal import defaults_list
 from hydra.core.override_parser import overrides_parser
 from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.core.plugins import Plugins
 from omegaconf import _utils, base
 
 
 def install_shortcuts() -> None:
     """Patch both libraries for the rest of this process."""
+    # Hydra's search for plugins defines their classes anew, so it must precede the tests' imports.
+    Plugins.instance()
     # Only the syntax tree of an interpolation is cached; every access still resolves it.
     base.parse = _utils.parse = cache(base.parse)
     base.Metadata.__deepcopy__ = _copy_metadata

@@ -1,6 +1,6 @@
 """Shortcuts for reading and copying OmegaConf's nodes, of which a short run visits thousands.
 
-Each shortcut gives the library's own result, which `tests/harness/test_composed_once.py` checks.
+Each shortcut gives the library's own result, which `tests/harness/test_hydra_shortcuts.py` checks.
 """
 
 import ast

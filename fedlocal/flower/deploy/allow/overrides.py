@@ -4,7 +4,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from fedlocal.config.dotted_strategy import parse_strategy_import_path
+from fedlocal.config.known_keys import parse_import_path
 from fedlocal.flower.deploy.allow.literals import (
     ParsedOverride,
     build_override_refusal,
@@ -64,11 +64,8 @@ def check_overrides(
             raise build_override_refusal(setting.text, "is not of the form KEY=VALUE")
         if setting.text.lstrip("+") in allowed:
             continue
-        if target := parse_strategy_import_path(f"{setting.key}/{setting.value}"):
-            # The dotted form names a class or a function, as `strategy._target_` does.
-            if not any(f"{key}={target}" in allowed for key in ("strategy", "strategy._target_")):
-                _check_import_target_allowed(setting, files)
-        elif setting.key in OPTIONS:
+        _check_dotted_options(setting, allowed, files)
+        if setting.key in OPTIONS:
             _check_config_group_option(setting, allowed)
         elif setting.key.endswith("._target_") or _imports_model_forward_function(setting):
             _check_import_target_allowed(setting, files)
@@ -113,6 +110,23 @@ def _imports_model_forward_function(setting: ParsedOverride) -> bool:
     )
 
 
+def _check_dotted_options(
+    setting: ParsedOverride, allowed: Collection[str], files: Mapping[str, bytes]
+) -> None:
+    """Check each `group=module.Name` in an override as the `_target_` that it stands for.
+
+    The group may also be nested, or be set for one strategy.
+    """
+    text, key, value = setting
+    group = key.partition("@")[0]
+    group = group.rpartition(".")[2] if group.startswith("per_strategy.") else group
+    owner = f"{group}.compressor" if group in ("uplink", "downlink") else group
+    for option in value if isinstance(value, list) else [value]:
+        rules = f"{key}={option}", f"{owner}._target_={option}"
+        if parse_import_path(group, option) and not any(rule in allowed for rule in rules):
+            _check_import_target_allowed(ParsedOverride(text, owner, option), files)
+
+
 def _check_config_group_option(setting: ParsedOverride, allowed: Collection[str]) -> None:
     """Raise NotAllowed if an override selects a Hydra config group option that is not allowed.
 
@@ -121,7 +135,8 @@ def _check_config_group_option(setting: ParsedOverride, allowed: Collection[str]
     """
     text, group, value = setting
     for option in value if isinstance(value, list) else [value]:
-        if option not in (None, *OPTIONS[group]) and f"{group}={option}" not in allowed:
+        is_known = option in (None, *OPTIONS[group]) or parse_import_path(group, option)
+        if not is_known and f"{group}={option}" not in allowed:
             raise build_override_refusal(
                 text, f"is not an accepted option; {_ADVICE} as {group}=OPTION"
             )

@@ -7,8 +7,8 @@ import shlex
 import pytest
 import yaml
 
-from fedlocal.config.arguments import SHARED_DATASET_KEYS, format_override_value
-from fedlocal.config.known_keys import read_top_level_names
+from fedlocal.config.known_keys import SHARED_DATASET_KEYS, read_top_level_names
+from fedlocal.config.overrides import format_override_value
 from fedlocal.flower.deploy.allow.overrides import OPTIONS
 from fedlocal.flower.deploy.allow.rules import NotAllowed
 from fedlocal.flower.deploy.allow.targets import is_defined_in_app
@@ -194,3 +194,13 @@ def test_a_site_accepts_further_keys_and_values():
 )
 def test_a_target_is_the_apps_own_definition(target, files, expected):
     assert is_defined_in_app(target, files) == expected
+
+
+@pytest.mark.parametrize("group", ["model", "dataset", "uplink", "rate", "strategy", "attack"])
+def test_a_dotted_option_is_checked_like_a_target(group):
+    check(f"{group}=mine.Net")
+    check(f"{group}=other.Net", f"{group}=other.Net")
+    for target in ("os.system", "mine.getcwd", "mine.os.getcwd", "[mine.Net,os.system]"):
+        for key in (group, f"+per_strategy.fedavg.{group}"):
+            with pytest.raises(NotAllowed, match="not a function or class that this module"):
+                check(f"{key}={target}", key.lstrip("+"))

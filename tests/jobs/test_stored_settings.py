@@ -62,8 +62,7 @@ def test_it_goes_on_without_a_component_that_its_recipe_has_gained(shell, here, 
     given = *RUN, "hydra.searchpath=[file://conf]", "experiment=mine"
     assert shell(*given, *SHORT, f"runtime={runtime}").code == 0 and shell(*given, *LONG).code == 0
     recipe.write_text(f"{recipe.read_text()}defaults: [override /rate: inverse_time]\n")
-    outcome = shell("resume=run", "rounds=4")
-    assert outcome.code == 0 and "run keeps ~rate, as it did at its start" in outcome.out
+    assert shell("resume=run", "rounds=4").code == 0
     ends = [read_rows(here / name)[-1]["test_loss"] for name in ("run", "whole")]
     assert ends[0] == pytest.approx(ends[1], rel=1e-12)
 
@@ -74,7 +73,8 @@ def test_a_run_of_the_latest_release_goes_on_without_a_key_that_its_option_has_g
     given = *RUN, "hydra.searchpath=[file://conf]", "rate=mine"
     assert cli(*given, *SHORT).code == 0 and cli(*given, *LONG).code == 0
     origin = load_origin(here / "run")
-    save_origin(here / "run", origin._replace(versions=origin.versions | {"fedlocal": "0.10.0"}))
+    versions = origin.versions | {"fedlocal": "0.10.0"}
+    save_origin(here / "run", origin._replace(versions=versions, options={}))
     (here / "conf/rate/mine.yaml").write_text(f"{OWN}last: 0.05\n")
     assert "run keeps ~rate.last, as it did at its start" in cli("resume=run", "rounds=4").out
     assert read_rows(here / "run")[-1]["lr"] == read_rows(here / "whole")[-1]["lr"]

@@ -1,13 +1,11 @@
-"""Compositions that tests keep are equal to those of Hydra."""
+"""The shortcuts that tests take in Hydra and OmegaConf give the libraries' own results."""
 
 from copy import deepcopy
 from functools import partial
 
 import pytest
 from hydra import compose, initialize_config_module, version
-from hydra._internal import config_loader_impl, defaults_list
-from hydra._internal.config_loader_impl import ConfigLoaderImpl
-from hydra._internal.config_repository import ConfigRepository
+from hydra._internal import defaults_list
 from hydra.core.override_parser import overrides_parser
 from hydra.errors import HydraException
 from omegaconf import (
@@ -17,10 +15,10 @@ from omegaconf import (
     ValueNode,
     _utils,
     base,
-    open_dict,
 )
 from omegaconf.errors import OmegaConfBaseException
 
+from fedlocal.config.compose import compose_overrides
 from tests.support.conf_nodes import (
     described,
 )
@@ -52,10 +50,6 @@ def as_users_do(monkeypatch):
     def alone(line: str):
         with monkeypatch.context() as patch:
             for owner, name in (
-                (ConfigRepository, "load_config"),
-                (config_loader_impl, "create_defaults_list"),
-                (ConfigLoaderImpl, "_load_single_config"),
-                (ConfigLoaderImpl, "_compose_config_from_defaults_list"),
                 (defaults_list, "_create_interpolation_map"),
                 (overrides_parser, "create_functions"),
                 (overrides_parser.OverridesParser, "parse_rule"),
@@ -77,9 +71,9 @@ def as_users_do(monkeypatch):
 
 
 @pytest.mark.extended
-def test_a_composition_that_is_kept_is_the_one_that_users_get(as_users_do):
+def test_a_composition_is_the_one_that_users_get(as_users_do):
     for line in LINES:
-        alone, _, kept = as_users_do(line), composed(line), composed(line)
+        alone, kept = as_users_do(line), composed(line)
         # Unresolved, and in the same order.
         assert OmegaConf.to_yaml(kept) == OmegaConf.to_yaml(alone)
         assert described(kept) == described(alone)
@@ -126,17 +120,8 @@ GIVEN = "H=3", "rounds=4"
 
 @pytest.mark.parametrize("name", ["vrl_sgd", "sign_sgd"])
 def test_strategies_are_put_in_as_hydra_does(name):
-    ours, theirs = with_strategy(name, *GIVEN), composed(f"strategy={name} {' '.join(GIVEN)}")
-    with open_dict(theirs):
-        del theirs.hydra
+    ours, theirs = with_strategy(name, *GIVEN), compose_overrides([f"strategy={name}", *GIVEN]).cfg
     assert OmegaConf.to_yaml(ours) == OmegaConf.to_yaml(theirs)
-
-
-def test_what_is_given_to_one_is_not_in_the_next():
-    one = composed("K=3 strategy.lr=0.3")
-    one.strategy.buffers = "changed"
-    other = composed("K=2").strategy
-    assert other.lr != 0.3 and other.buffers != "changed"
 
 
 @pytest.mark.extended

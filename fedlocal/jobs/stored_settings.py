@@ -1,0 +1,345 @@
+"""Decide whether a command describes a stored run, and give it that run's settings.
+
+A run stores its final settings, in which the data and the build have replaced defaults such as
+`K`. A command has a setting of the run if it gives the final value, or the same value as the run's
+own command with the files that it read. So neither a new default of fedlocal nor another spelling
+makes another run.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.config.compose import ComposedConfig, compose_overrides
+from fedlocal.config.errors import ConfigError
+from fedlocal.config.hydra_state import imitate_job
+from fedlocal.config.key_roles import Role, has_role, list_keys
+from fedlocal.config.known_keys import BUILTIN_TARGET_PREFIXES, is_primary_key
+from fedlocal.config.named_clients import (
+    CSV_TARGET,
+    DATA_DERIVED_KEY,
+    NATURAL_TARGET,
+    pop_data_derived_settings,
+    use_natural_partition,
+)
+from fedlocal.config.overrides import (
+    STORED_RUN_KEY,
+    STRICT_KEY,
+    delete_key,
+    flatten_unresolved,
+    format_override_value,
+    has_key,
+    is_under_any_key,
+    override_key,
+    quote_for_hydra,
+    select_value,
+)
+from fedlocal.config.protocol import PUBLISHED_RECORD_KEY, record_changes_from_paper
+from fedlocal.config.schedule_horizon import BY_STEPS_KEY, DECAY_STEPS_KEY, DEFAULT_HORIZONS
+from fedlocal.config.typed_files import check_dotted_keys
+from fedlocal.config.unused_settings import find_unused_lr_and_step_settings
+from fedlocal.jobs.provenance import (
+    SITE_REPORTED_KEYS,
+    TARGET,
+    has_rounds,
+    is_same_setting,
+    load_origin,
+)
+from fedlocal.migrations.releases import has_all_keys
+from fedlocal.migrations.rules import SPLIT_RULE
+from fedlocal.utils.flat_config import flatten, is_non_cpu_device_setting
+from fedlocal.utils.run_layout import CHECKPOINT, ORIGIN, PREPARATION
+from fedlocal.utils.run_warnings import get_logger, silence_warnings
+from fedlocal.utils.secret_files import uses_differential_privacy
+from fedlocal.utils.systems import quote_argument
+
+log = get_logger(__name__)
+
+LENGTH_KEYS = ("rounds", "steps")
+_LENGTH_REFERENCE = re.compile(r"\$\{(rounds|steps)}")
+# An extended run keeps the rounds for which its noise was calibrated.
+_PRIVATE_ROUNDS = "privacy.rounds"
+_FITTED_HORIZONS = (*DEFAULT_HORIZONS, BY_STEPS_KEY, DECAY_STEPS_KEY)
+# Keys and groups in which the build replaces null or auto.
+_OPEN = ("K", "batch_order", "dataset", "model", "evaluate", "goal")
+# References whose values the build or the moment decides.
+_DERIVED = re.compile(r"\$\{(rounds|steps|K)}|(default_\w+|goal_metric|now|hydra):")
+_FROM_DATA = "from the data"
+# The value of a key that a configuration lacks.
+_NONE = "none"
+
+
+def resolve_settings(cfg: DictConfig, num_clients: int) -> dict[str, Any]:
+    """Return the settings of a composed run by dotted key, before its data are loaded.
+
+    `num_clients` stands in for a `K` that the data decide. A reference stays as it is written if it
+    cannot be resolved yet, or gives the time.
+    """
+    open_keys = {*cfg.get(DATA_DERIVED_KEY, ()), *["K"] * (cfg.K is None)}
+    if "K" in open_keys:
+        cfg = deepcopy(cfg)
+        cfg.K = num_clients
+    left_out = (*open_keys, DATA_DERIVED_KEY, PUBLISHED_RECORD_KEY, STRICT_KEY)
+    settings = dict[str, Any].fromkeys(open_keys, _FROM_DATA)
+    with imitate_job(cfg):
+        for key, written in flatten_unresolved(cfg).items():
+            if not is_under_any_key(key, left_out):
+                is_reference = "${" in str(written) and "${now:" not in str(written)
+                value = select_value(cfg, key, written) if is_reference else written
+                settings |= flatten({key: value})
+    return settings
+
+
+def locate_stored_run(folder: Path) -> str:
+    """Return the override with which a job reads the user's files as a stored run has read them."""
+    return f"+{STORED_RUN_KEY}={quote_for_hydra((folder / ORIGIN).absolute())}"
+
+
+class StoredRun:
+    """The settings of a run that has started.
+
+    Attributes:
+        folder: Its folder.
+        origin: Its stored provenance.
+        final: Its final settings, by dotted key.
+    """
+
+    def __init__(self, folder: Path, places: Sequence[str]) -> None:
+        """Read a run; `places` are the overrides of Hydra that locate the present config files."""
+        self.folder = folder
+        self.origin = load_origin(folder)
+        self.final = flatten(self.origin.config)
+        self._places = places
+
+    @cached_property
+    def stated(self) -> Mapping[str, Any]:
+        """What the run's own command and files give today; `final` if they are invalid now."""
+        overrides = [*self.origin.overrides, *self._places, locate_stored_run(self.folder)]
+        with suppress(ConfigError), silence_warnings():
+            return resolve_settings(compose_overrides(overrides).cfg, self.final["K"])
+        return self.final
+
+    def list_changes(self, job: ComposedConfig, present: Mapping[str, Any]) -> list[str]:
+        """Return the keys in which a job with the settings `present` differs from the run."""
+        written = flatten_unresolved(job.cfg)
+        # The run's own command says nothing on a newly typed value, or on an earlier environment.
+        known = {one.lstrip("+") for one in self.origin.overrides}
+        new = [override_key(one) for one in job.overrides if one.lstrip("+") not in known]
+        if not job.is_resumed:
+            new += [key for key, value in written.items() if "${oc.env:" in str(value)]
+
+        def is_same(key: str) -> bool:
+            value = present.get(key, _NONE)
+            return is_same_setting(key, self.final.get(key, _NONE), value) or (
+                key not in new and is_same_setting(key, self.stated.get(key, _NONE), value)
+            )
+
+        changes = [key for key in {**self.stated, **present} if not is_same(key)]
+        if any(key in changes for key in LENGTH_KEYS):
+            # The build fits these to the length, also where their stated values stay.
+            changes += [key for key, one in written.items() if _LENGTH_REFERENCE.search(str(one))]
+        unread = find_unused_lr_and_step_settings(job.cfg)
+        is_kept = _PRIVATE_ROUNDS not in new
+        return [
+            key
+            for key in dict.fromkeys(changes)
+            if key not in unread and not (is_kept and key == _PRIVATE_ROUNDS)
+        ]
+
+
+def select_fixed_keys(keys: Sequence[str]) -> list[str]:
+    """Return the keys that may not change when a run is resumed."""
+    return [key for key in keys if not has_role(key, Role.FREE)]
+
+
+def select_fixed_overrides(overrides: Sequence[str]) -> frozenset[str]:
+    """Return the overrides that may not change when a run is resumed, without their plus signs."""
+    return frozenset(
+        one.lstrip("+")
+        for one in overrides
+        if select_fixed_keys([override_key(one)])
+        and not is_non_cpu_device_setting(override_key(one), one.partition("=")[2])
+    )
+
+
+def load_stored_settings(job: ComposedConfig, folder: Path) -> list[str] | None:
+    """Give a job the settings of the run in its folder, apart from those that it may change.
+
+    Returns:
+        The changes of `job.cfg` as overrides; None if the folder holds no run with its settings.
+
+    Raises:
+        ConfigError: The job would change a run that it resumes, or the length of its schedule.
+    """
+    cfg = job.cfg
+    try:
+        run = StoredRun(folder, job.places) if (folder / ORIGIN).is_file() else None
+        check_dotted_keys(cfg, {*map(override_key, job.overrides), *(run.final if run else ())})
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    if run is None:
+        return None
+    present = resolve_settings(cfg, run.final["K"])
+    changes = run.list_changes(job, present)
+    if fixed := select_fixed_keys(changes):
+        _refuse_changes(run, job, fixed)
+        return None
+
+    written = flatten_unresolved(cfg)
+    lines = _pin_partition(cfg, run.final)
+    deleted = _list_added_keys(cfg, run)
+    for key in deleted:
+        delete_key(cfg, key)
+    values = _select_kept_values(cfg, run, changes)
+    loaded = {key: values[key] for key in _FITTED_HORIZONS if key in values}
+    # A stored value may differ from the setting that it refers to.
+    for key, value in [*values.items()] * 2:
+        if key in loaded or not _is_stored_value(cfg, key, value):
+            loaded[key] = value
+            OmegaConf.update(cfg, key, value, merge=False, force_add=True)
+    lines |= {key: f"{key}={format_override_value(value)}" for key, value in loaded.items()}
+    lines |= {key: f"~{key}" for key in deleted}
+
+    # The build has replaced the other values, so they are no news.
+    stated = [key for key in loaded if key not in _FITTED_HORIZONS and _is_stated(written, key)]
+    if news := [*(key for key in stated if written.get(key) != loaded[key]), *deleted]:
+        legend = "; ~ marks a key that it does not have" * bool(deleted)
+        kept = " ".join(lines[key] for key in news)
+        log.warning("%s keeps %s, as it did at its start%s", folder, kept, legend)
+        record_changes_from_paper(cfg, {key: lines[key] for key in news})
+    has_split = has_rounds(folder) or uses_differential_privacy(cfg)
+    if SPLIT_RULE in run.origin.superseded_rules and has_split:
+        # It imports NumPy, which help and completion do not need.
+        from fedlocal.config.stored_partition import add_stored_partition
+
+        add_stored_partition(cfg, folder)
+    return [*lines.values()]
+
+
+def _is_stored_value(cfg: DictConfig, key: str, value: Any) -> bool:
+    """Return whether a key has a stored value, as a checkpoint's digest sees it: 1 is not 1.0."""
+    present = select_value(cfg, key, _NONE)
+    return repr(present) == repr(value) or (
+        present != value and is_same_setting(key, value, present)
+    )
+
+
+def _is_stated(written: Mapping[str, Any], key: str) -> bool:
+    """Return whether a key has a value of its own, in contrast to one that the build derives."""
+    value = written.get(key, _NONE)
+    is_open = value in (None, "auto") and is_under_any_key(key, _OPEN)
+    return not (is_open or _DERIVED.search(str(value)))
+
+
+def _refuse_changes(run: StoredRun, job: ComposedConfig, keys: Sequence[str]) -> None:
+    """Raise ConfigError if a job cannot continue a run that has rounds.
+
+    Other differences are left to the comparison of the final settings, which the build may remove.
+    """
+    if not has_rounds(run.folder):
+        return
+    stored = {key: f"{key}={format_override_value(run.final.get(key))}" for key in keys}
+    added = select_fixed_overrides(job.overrides) - select_fixed_overrides(run.origin.overrides)
+    causes = sorted(x for x in added if any(is_under_any_key(k, [override_key(x)]) for k in keys))
+    written = flatten_unresolved(job.cfg)
+    if not causes and any(_LENGTH_REFERENCE.search(str(written.get(key))) for key in keys):
+        raise ConfigError(
+            f"{run.folder} cannot change its length, on which a schedule depends. Start the run"
+            " again in another folder, or keep the schedule of the first length with"
+            f" {' '.join(map(quote_argument, stored.values()))}"
+        )
+    if job.is_resumed:
+        first = stored.get(override_key(causes[0]) if causes else "", stored[keys[0]])
+        raise ConfigError(
+            f"{' '.join(causes) or keys[0]} would change the resumed run (it has {first});"
+            f" besides resume= only {', '.join(list_keys(Role.FREE))} and the device of another"
+            " GPU may be given"
+        )
+
+
+def _select_kept_values(cfg: DictConfig, run: StoredRun, changes: Sequence[str]) -> dict[str, Any]:
+    """Return the stored values that a resumed run keeps: all that follow from none of `changes`."""
+    derived = [*changes, STRICT_KEY, "checkpoint.keep", "baselines"]
+    if any(key.startswith("goal.") for key in changes):
+        derived += ["goal", "evaluate.every"]
+    if "dataset.own_client" in run.final:
+        derived += SITE_REPORTED_KEYS
+    if run.final["batch_order"] == "epoch" and cfg.batch_order == "auto":
+        # Only `auto` accepts the loader of a `Method`.
+        derived.append("batch_order")
+    derived += [key for key in find_unused_lr_and_step_settings(cfg) if "." not in key]
+    has_same_length = not any(key in changes for key in (*LENGTH_KEYS, "stop_at_steps"))
+    # A dotted key of a file had no effect.
+    stored = flatten({key: value for key, value in run.origin.config.items() if "." not in key})
+    return {
+        key: value
+        for key, value in stored.items()
+        if not is_under_any_key(key, derived) and not is_non_cpu_device_setting(key, value)
+        if not has_role(key, Role.FREE) or (has_same_length and has_key(cfg, key))
+    }
+
+
+def _list_added_keys(cfg: DictConfig, run: StoredRun) -> list[str]:
+    """Return the components and arguments that a stored run did not have.
+
+    A run of an early release keeps the new arguments of a built-in component, for which no
+    migration gives a value.
+    """
+    config, is_complete = run.origin.config, has_all_keys(run.origin.versions["fedlocal"])
+    added = [one for one in map(str, cfg) if one not in config and has_key(cfg, f"{one}.{TARGET}")]
+    stored = OmegaConf.create(config)
+    for key, target in run.final.items():
+        group, _, name = key.rpartition(".")
+        if name != TARGET or not has_key(cfg, key):
+            continue
+        is_builtin = str(target).startswith(BUILTIN_TARGET_PREFIXES)
+        if (
+            is_complete
+            or not is_builtin
+            or not is_same_setting(key, target, select_value(cfg, key))
+        ):
+            names = OmegaConf.select(cfg, group).keys() - OmegaConf.select(stored, group).keys()
+            added += [f"{group}.{one}" for one in sorted(names) if not is_primary_key(group, one)]
+    references = str(flatten_unresolved(cfg))
+    return [key for key in select_fixed_keys(added) if f"${{{key}}}" not in references]
+
+
+def _pin_partition(cfg: DictConfig, stored: Mapping[str, Any]) -> dict[str, str]:
+    """Keep the data from choosing the partition and `K` again; return equivalent overrides."""
+    open_keys = pop_data_derived_settings(cfg)
+    scheme = f"partition.{TARGET}"
+    lines = dict[str, str]()
+    if cfg.K is None or "K" in open_keys:
+        cfg.K = stored["K"]
+        lines["K"] = f"K={cfg.K}"
+    if "partition" in open_keys and stored.get(scheme) == NATURAL_TARGET:
+        use_natural_partition(cfg)
+    elif "partition" in open_keys:
+        lines[scheme] = f"{scheme}={OmegaConf.select(cfg, scheme)}"
+    return lines
+
+
+def read_stored_preprocessing(cfg: DictConfig, folder: Path) -> str | None:
+    """Return, as JSON, the table preprocessing of a run that continues from its checkpoint.
+
+    The result is None for other data, and if the file is missing or has no layouts.
+    """
+    # Help and completion import this file, and need no torch.
+    from fedlocal.data.tables.preparation import read_table_preprocessing
+    from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
+
+    path = folder / PREPARATION
+    is_table = cfg.dataset.get(TARGET) == CSV_TARGET
+    if not (is_table and path.is_file() and has_checkpoint(folder / CHECKPOINT)):
+        return None
+    try:
+        preprocessing = read_table_preprocessing(path)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    return preprocessing.to_json() if preprocessing.layouts else None
