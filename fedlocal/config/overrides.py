@@ -117,7 +117,7 @@ def list_overrides(cfg: DictConfig, kind: str = "task") -> list[str]:
 def read_search_path(hydra: Mapping[str, Any]) -> list[str]:
     """Return the override for the user's config folders, from Hydra's stored record."""
     sources = hydra["runtime"]["config_sources"]
-    # Up to 0.10, only the sources had the folder of --config-dir.
+    # A record may have the folder of --config-dir only among its sources.
     places = [f"file://{one['path']}" for one in sources if one["provider"] == "command-line"]
     places += hydra.get("searchpath") or []
     return [f"{SEARCH_PATH}={format_override_value(places)}"] if places else []

@@ -10,6 +10,7 @@ import pytest
 from fedlocal.config.compose import compose
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.jobs.tracker_labels import format_config_label
+from fedlocal.report.command import main as report
 from fedlocal.utils.folder_lock import lock_folder
 
 pytestmark = pytest.mark.extended
@@ -96,6 +97,19 @@ def test_an_edit_stops_the_sweep_and_only_its_jobs_run_again(cli, edit):
     assert Path("s/.stale/1-1/summary.json").is_file() and len(pd.read_csv("s/summary.csv")) == 2
     edit("[:2]", "[:3]")
     assert "other code" in cli("resume=s").refused
+
+
+def test_the_stale_run_of_a_dropped_value_is_named(cli, edit, capsys):
+    assert cli(*SWEEP, "strategy=mine.Mine", "lr=0.1,0.05").code == 0
+    edit()
+    outcome = cli("resume=s", "lr=0.05", "checkpoint.rerun_stale=true")
+    old, new = pd.read_csv("s/summary.csv")["code"]
+    note = f"mine.py has changed since run 0 (code={old}); resume= with the values"
+    assert old != new and note in outcome.out
+    Path("s/0").rename("s/2")
+    report(["s"])
+    assert [*pd.read_csv("s/summary.csv")["code"]] == [new, old]
+    assert f"since run 2 (code={old})" in capsys.readouterr().out
 
 
 def test_a_harmless_edit_is_remembered_and_the_setting_is_not(cli, edit):

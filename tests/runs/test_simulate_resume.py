@@ -152,7 +152,7 @@ def name_model(name):
 
 def test_another_attribute_warns_if_the_user_allows_it(train, kind, caplog):
     train(1, 0, kind, name_model("a"))
-    with pytest.raises(ValueError, match=r"model.name.*Checkpointing\(strict=False\) only warns"):
+    with pytest.raises(ValueError, match=r"model.name.*Checkpointing\(strict=False\) declares"):
         train(2, 0, kind, name_model("b"))
     train(2, 0, kind, name_model("b"), checkpoint=LENIENT)
     assert "changes from round 2 on: model.name" in caplog.text
@@ -183,7 +183,7 @@ def test_the_command_accepts_another_attribute_too(cli, here, monkeypatch):
     run = "dataset=synthetic model=own model._target_=named.build K=2 H=1 rounds=1 runtime=loop"
     assert cli(*run.split(), "hydra.run.dir=run").code == 0
     monkeypatch.setenv("MODEL_NAME", "b")
-    assert "checkpoint.strict=false only warns" in cli("resume=run", "rounds=2").refused
+    assert "checkpoint.strict=false declares" in cli("resume=run", "rounds=2").refused
     for rounds, warning in ((1, "despite changes"), (2, "from round 2 on")):
         outcome = cli("resume=run", f"rounds={rounds}", "checkpoint.strict=false")
         assert outcome.code == 0 and f"{warning}: model.name" in outcome.out + outcome.err

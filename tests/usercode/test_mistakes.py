@@ -140,7 +140,7 @@ LATE = torch.where(torch.arange(mine.N) == 20, 5, Y)
 STATEFUL = (
     "two calls of the model and the loss on the same batch give different outcomes with the same"
     " parameters and buffers: the model or the loss keeps state; a model may keep state in a"
-    " buffer, and a loss must keep none"
+    " buffer, and a loss must keep none; pass such a tensor of the model to register_buffer"
 )
 
 CHANNEL = (

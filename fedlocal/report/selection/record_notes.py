@@ -1,8 +1,11 @@
 """Notes on runs that a table averages or compares although their code, models or files differ."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
+from hashlib import sha256
 from pathlib import Path
 
+from fedlocal.config.target_lookup import working_directory_on_sys_path
 from fedlocal.report.analysis.by_client import list_runs_without_predictions, read_run_predictions
 from fedlocal.report.overrides import CODE, add_setting
 from fedlocal.report.runs import FinishedRun, Group
@@ -10,8 +13,10 @@ from fedlocal.runs.record.comparison import (
     compare_code,
     compare_layers,
     compare_settings,
+    drop_accepted_edits,
     join_differences,
 )
+from fedlocal.runs.record.modules import list_file_edits
 from fedlocal.runs.record.record import (
     ARRAY_PREFIX,
     ATTRIBUTE_PREFIX,
@@ -31,18 +36,24 @@ _SEED_DEPENDENT_SUFFIXES = "seed", "attack.clients", INITIAL_MODEL
 
 
 def mark_code_versions(runs: list[FinishedRun]) -> list[FinishedRun]:
-    """Separate runs that used different versions of the user's code by the added setting `code`."""
+    """Separate runs that used different versions of the user's code by the added setting `code`.
+
+    Its value comes from the digests, because numbers would change with the order of the runs.
+    """
     records = {run.folder: record for run in runs if (record := load_record(run.folder))}
-    if not (edited := _number_code_versions(records)):
+    if not (edited := _find_code_versions(records)):
         return runs
-    # A run that lacks a file joins those of its first version.
-    own = [tuple(numbers.get(run.folder, 1) for numbers in edited.values()) for run in runs]
-    codes = {one: str(number) for number, one in enumerate(dict.fromkeys(own), 1)}
-    return [add_setting(run, CODE, codes[one]) for run, one in zip(runs, own, strict=True)]
+
+    def name_version(run: FinishedRun) -> str:
+        # A run that lacks a file joins those of its first version.
+        digests = [used.get(run.folder, next(iter(used.values()))) for used in edited.values()]
+        return f"v{sha256(repr(sorted(digests)).encode()).hexdigest()[:6]}"
+
+    return [add_setting(run, CODE, name_version(run)) for run in runs]
 
 
-def _number_code_versions(records: _Records) -> dict[str, dict[Path, int]]:
-    """Return the version that each run used, for each file or definition that has several.
+def _find_code_versions(records: _Records) -> dict[str, dict[Path, str]]:
+    """Return the digest that each run used, for each file or definition that has several.
 
     An edit that was declared harmless makes no new version. Values are left out, since they may
     follow the seed.
@@ -52,15 +63,12 @@ def _number_code_versions(records: _Records) -> dict[str, dict[Path, int]]:
     for name, *pair in {(*one,) for record in records.values() for one in record.accepted}:
         joined = frozenset(pair).union(*(equal.get((name, one), ()) for one in pair))
         equal |= {(name, one): joined for one in joined}
-    versions = dict[str, dict[frozenset[str], int]]()
-    used = dict[str, dict[Path, int]]()
+    used = dict[str, dict[Path, str]]()
     for folder, record in records.items():
         for name, digest in record.code.items():
             if not name.startswith((VARIABLE_PREFIX, ATTRIBUTE_PREFIX)):
-                known = versions.setdefault(name, {})
-                version = equal.get((name, digest), frozenset([digest]))
-                used.setdefault(name, {})[folder] = known.setdefault(version, len(known) + 1)
-    return {name: numbers for name, numbers in used.items() if len(versions[name]) > 1}
+                used.setdefault(name, {})[folder] = min(equal.get((name, digest), [digest]))
+    return {name: digests for name, digests in used.items() if len({*digests.values()}) > 1}
 
 
 def list_provenance_mismatch_notes(groups: list[Group]) -> list[str]:
@@ -74,12 +82,34 @@ def list_provenance_mismatch_notes(groups: list[Group]) -> list[str]:
         f" in {_format_differing_item_names(entries, [*firsts, *others], records)}"
         for entries, (firsts, others) in pooled.items()
     ]
-    if edited := _number_code_versions(records):
+    if edited := _find_code_versions(records):
         names = _format_differing_item_names(edited, recorded, records)
         notes.append(f"the runs differ in {names}; the setting {CODE} separates their versions")
+    notes += _describe_stale_runs(recorded, records)
     notes += _describe_code_edits_before_resume(recorded, records)
     notes += _list_unrecorded_code_notes(groups, records)
     return [*notes, *_describe_missing_predictions(groups)]
+
+
+@working_directory_on_sys_path()
+def _describe_stale_runs(runs: list[FinishedRun], records: _Records) -> list[str]:
+    """Return a note on the runs whose files, as found from the working directory, have changed."""
+    list_edits = cache(lambda code: list_file_edits(dict(code)))
+    stale, names = list[FinishedRun](), set[str]()
+    for run in runs:
+        record = records[run.folder]
+        if edits := drop_accepted_edits(list_edits((*record.code.items(),)), record):
+            stale.append(run)
+            names.update(edits)
+    if not stale:
+        return []
+    settings = {one for run in stale for one in run.summary.get("overrides", ())}
+    versions = sorted(one for one in settings if one.startswith(f"{CODE}="))
+    labels = _format_run_labels(stale) + f" ({', '.join(versions)})" * bool(versions)
+    return [
+        f"{_format_differing_item_names(sorted(names), stale, records)} has changed since {labels};"
+        " resume= with the values of such a run and checkpoint.rerun_stale=true computes it again"
+    ]
 
 
 def _describe_missing_predictions(groups: list[Group]) -> Iterator[str]:

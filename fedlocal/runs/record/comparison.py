@@ -101,7 +101,7 @@ def explain_resume_refusal(
     is_comparable = not compare_common_keys(stored.libraries, current.libraries)
     if layers and is_comparable and (strict or not can_accept):
         data = ", and the data differ" if stored.data != current.data else ""
-        alternative = f". Or else {advice}" if can_accept and not data else ""
+        alternative = f"; {advice}" if can_accept and not data else ""
         return (
             f"holds another run, with other layers: {format_changes(layers)}{data}; use the same"
             f" model as before, or another folder{alternative}"

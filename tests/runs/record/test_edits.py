@@ -289,7 +289,7 @@ def test_a_table_separates_runs_of_other_code(project):
     assert "differ" not in project("sweep", "hooks", 1, "seed=1")[1]
     apply_edit(EDITS["import of an import"])
     assert "the runs differ in tools/numbers.py" in project("sweep", "hooks", 1, "seed=2")[1]
-    assert pd.read_csv("run/groups.csv").code.tolist() == [1, 2]
+    assert pd.read_csv("run/groups.csv").code.nunique() == 2
     assert project("sweep", "hooks", 1, "seed=0,1 checkpoint.strict=false")[0] == ""
     assert len(pd.read_csv("run/groups.csv")) == 1
 
