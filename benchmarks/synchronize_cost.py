@@ -51,7 +51,7 @@ class Training:
         self._batch = torch.randint(256, (batch_size, CONTEXT + 1))
         self._after_step: Callable[[], object] = lambda: None
 
-    def attach(self, method: str, period: int = PERIOD) -> "Training":
+    def attach(self, method: str, period: int = PERIOD) -> Training:
         if method == TORCH:
             self._optimizer = configure_post_local_sgd(self.model, self._optimizer, period)
         else:

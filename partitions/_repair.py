@@ -47,7 +47,7 @@ def enforce_min_size(
     missing = np.maximum(min(min_size, len(owners) // num_clients) - sizes, 0)
     if not missing.any():
         return Partition.from_owners(owners, num_clients)
-    new_sizes = split_evenly_with_caps(sizes, len(owners) - missing.sum())
+    new_sizes = split_evenly_with_caps(sizes, len(owners) - int(missing.sum()))
     surplus = _draw_surplus_examples(owners, sizes, new_sizes, rng)
     # One entry for each missing example.
     receivers = np.repeat(np.arange(num_clients), missing)

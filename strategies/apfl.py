@@ -78,7 +78,7 @@ class Mixture(Companion):
                 f"alpha must be in [0, 1], got {self.share}; 0 is FedAvg, 1 is local training"
             )
 
-    def bind(self, spec: ParamSpec) -> "Mixture":
+    def bind(self, spec: ParamSpec) -> Mixture:
         return replace(self, inner=self.inner.bind(spec))
 
     def init(self, x: Tensor) -> InterpolationState:

@@ -179,7 +179,13 @@ class _DifferencePair(Compressor):
     def encode(
         self, v: Tensor, state: PublicCopyState, noise: Tensor
     ) -> tuple[Tree, PublicCopyState]:
-        encoded = map(self.compressor.encode, v - state.values, state.links, noise.tensor_split(2))
+        encoded = map(
+            self.compressor.encode,
+            v - state.values,
+            state.links,
+            noise.tensor_split(2),
+            strict=True,
+        )
         message, links = zip(*encoded, strict=True)
         differences = self.decode(message, noise, v.shape[-1])
         return message, PublicCopyState(state.values + differences.view(2, -1), links)

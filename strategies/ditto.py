@@ -66,7 +66,7 @@ class Ditto(Companion):
         if self.lr is not None:
             check_number("own_lr", self.lr, above=0)
 
-    def bind(self, spec: ParamSpec) -> "Ditto":
+    def bind(self, spec: ParamSpec) -> Ditto:
         return replace(self, inner=self.inner.bind(spec))
 
     def init(self, x: Tensor) -> DittoState:

@@ -74,7 +74,7 @@ class MeanOfClasses(Mixing):
     def exchanges(self) -> ClassMeans:
         return ClassMeans(self.ld, self.layer)
 
-    def bind(self, spec: ParamSpec) -> "MeanOfClasses":
+    def bind(self, spec: ParamSpec) -> MeanOfClasses:
         return replace(self, shape=spec.shapes[0])
 
     def weigh(self, counts: Tensor, steps: Tensor) -> Tensor:

@@ -83,7 +83,7 @@ class HierarchyState(NamedTuple):
     model: Tensor
     momentum: DelayedNesterovState
 
-    def having(self, region: int, **fields: Any) -> "HierarchyState":
+    def having(self, region: int, **fields: Any) -> HierarchyState:
         """Return a copy in which the given `RegionServer` fields of one region are replaced."""
         servers = [*self.servers]
         servers[region] = servers[region]._replace(**fields)

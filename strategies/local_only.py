@@ -48,7 +48,7 @@ class Alone(Mixing):
         lossless = {Guarantee.LOSSLESS_UPLINK, Guarantee.LOSSLESS_DOWNLINK}
         return super().requires | lossless
 
-    def links(self, round_index: int, num_clients: int) -> "Links":
+    def links(self, round_index: int, num_clients: int) -> Links:
         nobody = np.zeros(0, dtype=np.int64)
         return build_links(num_clients, nobody, nobody)
 

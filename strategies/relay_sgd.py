@@ -91,7 +91,7 @@ class RelaySum(OnGraph):
 
 
 @lru_cache(maxsize=4)
-def _build_message_routes(graph: Graph, num_clients: int) -> tuple[Tensor, "csr_array"]:
+def _build_message_routes(graph: Graph, num_clients: int) -> tuple[Tensor, csr_array]:
     """List the M messages of a round, one in each direction of every edge of the graph.
 
     Returns:

@@ -68,7 +68,7 @@ class PushSum(OwnModels):
     def describe(self, num_clients: int) -> str:
         return describe(self.graph, num_clients)
 
-    def links(self, round_index: int, num_clients: int) -> "Links":
+    def links(self, round_index: int, num_clients: int) -> Links:
         return build_adjacency(self.graph, round_index, num_clients)
 
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:

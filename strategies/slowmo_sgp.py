@@ -72,7 +72,7 @@ class AveragedPushSum(OnGraph):
     def bind(self, spec: ParamSpec) -> Self:
         return replace(self, outer=self.outer.bind(spec))
 
-    def links(self, round_index: int, num_clients: int) -> "Links | None":
+    def links(self, round_index: int, num_clients: int) -> Links | None:
         return super().links(round_index, num_clients) if (round_index + 1) % self.period else None
 
     def init(self, x: Tensor, num_clients: int) -> AveragedPushSumState:

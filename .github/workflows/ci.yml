@@ -39,8 +39,6 @@ jobs:
           persist-credentials: false
       - uses: astral-sh/setup-uv@v7
         with:
-          # Some of the lowest versions have no wheels for newer Pythons.
-          python-version: "3.11"
           enable-cache: false
       - run: ${{ matrix.command }}
 
@@ -61,8 +59,6 @@ jobs:
           persist-credentials: false
       - uses: astral-sh/setup-uv@v7
         with:
-          # The newest Python that the dev group allows.
-          python-version: "3.14"
           enable-cache: false
       - run: uv run fedlocal
       - run: uv run pytest

@@ -28,7 +28,6 @@ jobs:
           persist-credentials: false
       - uses: astral-sh/setup-uv@v7
         with:
-          python-version: "3.11"
           enable-cache: false
       # Without stored durations, this algorithm deals out the cases in turn, so each part gets
       # an equal share of every long test.

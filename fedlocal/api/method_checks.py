@@ -1,7 +1,6 @@
 """Validate a `fedlocal.Method`, and reject settings that its custom training code would ignore."""
 
 from collections.abc import Iterator
-from inspect import signature
 
 from torch import nn
 
@@ -16,6 +15,7 @@ from fedlocal.slots.compress import Identity
 from fedlocal.slots.custom_checks import suggest_fix_for_misnamed_hook
 from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
 from fedlocal.utils.run_warnings import warn
+from fedlocal.utils.signatures import read_signature
 
 _TRAIN_HOOK_ADVICE = "its train hook takes the local steps; write this there"
 _PERSONAL_STATE_ADVICE = (
@@ -117,9 +117,9 @@ def check_method_supports_settings(
 
 def _check_hook_signature(method: Method, hook: str) -> None:
     """Raise ValueError if a hook does not accept the arguments that `Method` declares for it."""
-    arguments = [*signature(getattr(Method, hook)).parameters]
+    arguments = [*read_signature(getattr(Method, hook)).parameters]
     try:
-        signature(getattr(method, hook)).bind(*arguments[1:])
+        read_signature(getattr(method, hook)).bind(*arguments[1:])
     except TypeError as error:
         raise ValueError(
             f"{type(method).__name__}.{hook} must take ({', '.join(arguments)}): {error}"

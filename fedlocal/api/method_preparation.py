@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from inspect import signature
 from typing import Any, cast
 
 import numpy as np
@@ -68,6 +67,7 @@ from fedlocal.slots.period import period_of
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.device import pick_device
 from fedlocal.utils.model_size import check_model_fits_in_memory
+from fedlocal.utils.signatures import read_signature
 from fedlocal.vectors.global_rng import use_global_seed
 
 # Hooks that may change how batches and targets are passed to the model.
@@ -257,7 +257,7 @@ def _create_model(
 def _check_model_factory(function: Callable[..., Any]) -> None:
     """Raise ValueError unless the function can be called with only a client id."""
     try:
-        signature(function).bind(0)
+        read_signature(function).bind(0)
     except TypeError as error:
         raise ValueError(
             f"model must be a torch.nn.Module, or a function of the client's id alone: {error}"

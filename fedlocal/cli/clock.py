@@ -96,7 +96,7 @@ def _fit_or_check_clock(options: argparse.Namespace) -> None:
     print("\n".join(map(escape_control_characters, lines)))
 
 
-def _describe_clock(clock: "FittedClock") -> Iterator[str]:
+def _describe_clock(clock: FittedClock) -> Iterator[str]:
     """Yield printable lines about a fitted model of round times.
 
     They give the runtime and the trained model of the measured runs, the fitted bandwidth, and the

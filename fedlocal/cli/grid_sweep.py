@@ -111,7 +111,7 @@ def _check_jobs(sweep: Sweep, jobs: Sequence[Job], shared: Sequence[str]) -> Non
     grid = {str(one.input_line) for one in sweep.parse_overrides()}
     typed = {one.partition("=")[0] for one in list_overrides(sweep.cfg)}
     for job in jobs:
-        if checked.issuperset(forms := [*map(strip_numeric_value, job)]) and checked:
+        if checked.issuperset(forms := [strip_numeric_value(one) for one in job]) and checked:
             continue
         checked.update(forms)
         name = " ".join(one.lstrip("+") for one in job if one not in shared)

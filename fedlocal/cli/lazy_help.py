@@ -1,4 +1,4 @@
-"""Make Hydra's argument parser work on Python 3.14 (docs/contributing/design/private-apis.md)."""
+"""Make argparse accept Hydra's parser (docs/contributing/design/private-apis.md)."""
 
 from argparse import Action, ArgumentParser
 from collections.abc import Iterator
@@ -8,15 +8,12 @@ from typing import Any
 
 @contextmanager
 def allow_lazy_help() -> Iterator[None]:
-    """Let argparse accept a help text that is not a string, as it did before Python 3.14.
+    """Let argparse accept a help text that is not a string.
 
     The help of Hydra's `--shell-completion` is an object that computes its text when it is shown.
     """
     parser: Any = ArgumentParser
-    check = getattr(parser, "_check_help", None)
-    if check is None:
-        yield
-        return
+    check = parser._check_help
 
     def check_strings(self: ArgumentParser, action: Action) -> None:
         if isinstance(action.help, str):

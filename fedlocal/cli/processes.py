@@ -10,7 +10,7 @@ from functools import partial
 from multiprocessing import get_context, parent_process
 from multiprocessing.connection import Connection, wait
 from threading import Thread
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 # Forked jobs inherit these imports, which take four CPU seconds. Torch itself imports
 # `distributed.tensor` for the first trace.
@@ -25,9 +25,8 @@ from fedlocal.utils.device import MEMORY_SHARE_VARIABLE
 from fedlocal.utils.gpu_assignment import GpuPool, GpuShare, measure_free_gpu_fractions
 from fedlocal.utils.interrupt import INTERRUPT_SIGNALS, Interrupted, defer_signals
 
-T = TypeVar("T")
 # A job takes the list of deferred signals, which may grow while the job runs.
-Job = Callable[[list[int]], T]
+type Job[T] = Callable[[list[int]], T]
 
 # Interval between two checks for a signal.
 POLL_SECONDS = 0.5
@@ -47,7 +46,7 @@ class _RunningJob(NamedTuple):
     gpu: GpuShare | None
 
 
-def run_in_processes(
+def run_in_processes[T](
     jobs: Sequence[Job[T]],
     num_parallel: int,
     on_killed: Callable[[int, int], T],
@@ -127,7 +126,7 @@ def _measure_free_gpu_memory(deferred_signals: list[int]) -> list[float]:
         return measure_free_gpu_fractions()
 
 
-def _run_with_resource_share(
+def _run_with_resource_share[T](
     job: Job[T], num_parallel: int, gpu: GpuShare | None, deferred_signals: list[int]
 ) -> T:
     """Run one of `num_parallel` parallel jobs with its share of the CPU cores and GPU memory.

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
@@ -27,8 +27,6 @@ from fedlocal.utils.run_layout import HYDRA_RECORDS, SWEEP
 
 # Connection timeout of a task that lacks the folder of `resume=`, and may be an independent run.
 GUESS_SECONDS = 120.0
-
-_Result = TypeVar("_Result")
 
 
 def is_distributed(cfg: Any) -> bool:
@@ -112,7 +110,7 @@ def _broadcast_resume_arguments(command_line: list[str], may_be_standalone: bool
     ]
 
 
-def _call_on_rank_zero(read: Callable[[], _Result]) -> _Result:
+def _call_on_rank_zero[Result](read: Callable[[], Result]) -> Result:
     """Give all ranks the result of a call on rank 0, or raise its refusal on all of them."""
     from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
 
@@ -129,7 +127,7 @@ def _call_on_rank_zero(read: Callable[[], _Result]) -> _Result:
     return result
 
 
-def broadcast_restored_settings(cfg: DictConfig, restore: Callable[[], _Result]) -> _Result:
+def broadcast_restored_settings[Result](cfg: DictConfig, restore: Callable[[], Result]) -> Result:
     """Give all ranks the changes that `restore` makes to `cfg` on rank 0, and return its result."""
     from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, join_process_group
 
@@ -139,7 +137,7 @@ def broadcast_restored_settings(cfg: DictConfig, restore: Callable[[], _Result])
     except ValueError as error:
         raise ConfigError(str(error)) from error
 
-    def record_changes() -> tuple[Any, _Result, Any]:
+    def record_changes() -> tuple[Any, Result, Any]:
         before = OmegaConf.to_container(cfg)
         result = restore()
         return before, result, OmegaConf.to_container(cfg)

@@ -13,7 +13,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 from fedlocal.runtime.stacked.batcher import SweepBatcher
-from fedlocal.runtime.stacked.scheduling import T, run_in_lockstep
+from fedlocal.runtime.stacked.scheduling import run_in_lockstep
 from fedlocal.tracking.wandb_sharing import activate_current_run
 from fedlocal.utils.interrupt import Interrupted
 
@@ -41,7 +41,7 @@ def enable_cross_job_batching(job: Job, config: Mapping[str, Any], folder_name: 
     return replace(job, simulation=replace(sim, runtime=batched))
 
 
-def train_jobs_in_lockstep(jobs: Sequence[Callable[[], T]]) -> list[T]:
+def train_jobs_in_lockstep[T](jobs: Sequence[Callable[[], T]]) -> list[T]:
     """Run sweep jobs in lockstep, and return their results.
 
     The local steps of compatible jobs' clients are computed together, as one vectorized batch.

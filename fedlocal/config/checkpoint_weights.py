@@ -58,7 +58,7 @@ class StoredWeights:
     content: Mapping[str, Any]
 
     @classmethod
-    def read(cls, folder: Path) -> "StoredWeights":
+    def read(cls, folder: Path) -> StoredWeights:
         """Read the folder's checkpoint; raise FileNotFoundError if it has none."""
         if not has_checkpoint(folder / CHECKPOINT):
             raise FileNotFoundError(

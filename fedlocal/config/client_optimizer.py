@@ -8,7 +8,6 @@ of the optimizer state between rounds remain those of the strategy.
 from collections.abc import Callable
 from dataclasses import fields, replace
 from functools import partial
-from inspect import signature
 from typing import Any
 
 import torch
@@ -25,6 +24,7 @@ from fedlocal.slots.inner.base import Buffered
 from fedlocal.slots.inner.desynced import Desynced
 from fedlocal.slots.mixing.gradient_step import GradientStep, PooledGradientStep
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.signatures import read_signature
 
 OptimizerFactory = partial[Buffered]
 
@@ -341,7 +341,7 @@ def _infer_optimizer_state_policy(
     Raises:
         ValueError: The strategy resets the state on a schedule that only SGD supports.
     """
-    parameters = signature(make_strategy).parameters
+    parameters = read_signature(make_strategy).parameters
     if optimizer.buffers != "keep":
         return optimizer.buffers
     key = _find_momentum_key(parameters)

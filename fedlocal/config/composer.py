@@ -198,7 +198,7 @@ def _merge_and_apply(files: OptionFiles, overrides: list[str], optional: Sequenc
         try:
             if given not in choices:
                 apply_override(cfg, line, respelled)
-        except (ConfigAttributeError, ConfigKeyError):
+        except ConfigAttributeError, ConfigKeyError:
             if given not in optional or "." not in override_key(line) or is_hydra_override(line):
                 raise
             missing[line] = given

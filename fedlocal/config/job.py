@@ -40,7 +40,7 @@ class Engine(Protocol):
         ...
 
     def run_job(
-        self, job: "Job", folder: Path, about: dict[str, Any], sweep: str | None
+        self, job: Job, folder: Path, about: dict[str, Any], sweep: str | None
     ) -> list[Row]:
         """Run the job, store its results in `folder`, and return each round's metrics.
 

@@ -29,7 +29,10 @@ def check_mixed_loaders(dataset: Dataset, partition: Partition) -> None:
     advice = "partition=natural without K keeps the loaders apart"
     differing = set[str]()
     for client, rows in enumerate(partition):
-        sets = [examples.sets[at] for at in np.unique(examples.find_dataset_indices(x.rows[rows]))]
+        sets = [
+            examples.sets[at]
+            for at in np.unique(examples.find_dataset_indices(x.rows[rows])).tolist()
+        ]
         weighted = [one for one in sets if one.options and one.options.weights is not None]
         if weighted and len(sets) > 1:
             raise ValueError(

@@ -1,6 +1,5 @@
 """Build the model that the configuration group `model` describes."""
 
-import inspect
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import deepcopy
@@ -46,6 +45,7 @@ from fedlocal.utils.model_size import guard_parameter_memory
 from fedlocal.utils.reading import require_regular_file, wrap_parse_errors
 from fedlocal.utils.run_layout import PREPARATION
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.signatures import read_signature
 
 log = get_logger(__name__)
 
@@ -80,7 +80,7 @@ def build_configured_model(
     # For two classes, binary cross-entropy needs a single logit.
     has_single_logit = isinstance(loss, BinaryCrossEntropy) and dataset.num_classes is not None
     arguments: list[Any] = [dataset.input_shape, 1 if has_single_logit else dataset.num_outputs]
-    takes_tokens = "num_tokens" in inspect.signature(make_model).parameters
+    takes_tokens = "num_tokens" in read_signature(make_model).parameters
     takes_tokens = takes_tokens and (
         "num_tokens" not in cfg.model or dataset.num_tokens is not None
     )
@@ -94,7 +94,7 @@ def build_configured_model(
     if not arguments:
         _warn_of_default_output_count(cfg, make_model, num_outputs)
     try:
-        inspect.signature(make_model).bind(*arguments)
+        read_signature(make_model).bind(*arguments)
     except TypeError as error:
         raise ValueError(
             f"model._target_={cfg.model._target_} is called with (input_shape, num_outputs), which"
@@ -138,7 +138,7 @@ def select_model_arguments(make_model: Callable[..., nn.Module], sizes: list[Any
     """Return a constructor's arguments: the data's `sizes`, or [] if it only works without them."""
     for arguments in (sizes, []):
         with suppress(TypeError):
-            inspect.signature(make_model).bind(*arguments)
+            read_signature(make_model).bind(*arguments)
             return arguments
     return sizes
 
@@ -147,7 +147,7 @@ def _warn_of_default_output_count(
     cfg: DictConfig, make_model: Callable[..., nn.Module], num_outputs: int
 ) -> None:
     """Warn if a constructor that gets no sizes has another default for its number of outputs."""
-    for name, parameter in inspect.signature(make_model).parameters.items():
+    for name, parameter in read_signature(make_model).parameters.items():
         is_count = (
             name.endswith(("classes", "outputs", "labels")) and type(parameter.default) is int
         )
@@ -201,8 +201,8 @@ def _select_generic_model_options(cfg: DictConfig) -> dict[str, Any]:
 def has_client_id_parameter(cfg: DictConfig) -> bool:
     """Return whether the model's constructor takes a `client_id` that `cfg.model` does not set."""
     try:
-        parameters = inspect.signature(locate_target("model", cfg.model._target_)).parameters
-    except (TypeError, ValueError):
+        parameters = read_signature(locate_target("model", cfg.model._target_)).parameters
+    except TypeError, ValueError:
         return False
     return "client_id" in parameters and "client_id" not in cfg.model
 

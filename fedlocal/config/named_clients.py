@@ -5,13 +5,13 @@ gave under the key `DATA_DERIVED_KEY`, and the build of a run fills them in and 
 """
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.resources import files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from omegaconf import DictConfig, ListConfig, OmegaConf, open_dict
+from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.reading import read_text
@@ -63,9 +63,9 @@ def mark_data_derived_settings(cfg: DictConfig, stated_keys: Collection[str]) ->
             cfg[DATA_DERIVED_KEY] = keys
 
 
-def has_partition_reference(settings: DictConfig | ListConfig) -> bool:
+def has_partition_reference(settings: DictConfig | Sequence[str]) -> bool:
     """Return whether settings or overrides have a reference such as `${partition.alpha}`."""
-    return re.search(r"\$\{\s*\.*partition\b", str(OmegaConf.to_container(settings))) is not None
+    return re.search(r"\$\{\s*\.*partition\b", str(settings)) is not None
 
 
 def has_client_count_reference(cfg: DictConfig) -> bool:
@@ -100,7 +100,7 @@ def pop_data_derived_settings(cfg: DictConfig) -> list[str]:
 
 
 def fill_data_derived_settings(
-    cfg: DictConfig, unset_keys: Collection[str], dataset: "Dataset"
+    cfg: DictConfig, unset_keys: Collection[str], dataset: Dataset
 ) -> str:
     """Set the client count `K` and the partition so that each client id in the data is a client.
 
@@ -149,7 +149,7 @@ def use_natural_partition(cfg: DictConfig) -> None:
         cfg.partition = settings
 
 
-def warn_of_ignored_client_ids(cfg: DictConfig, dataset: "Dataset", by_client_id: bool) -> None:
+def warn_of_ignored_client_ids(cfg: DictConfig, dataset: Dataset, by_client_id: bool) -> None:
     """Warn if the partition ignores the dataset's client ids, or merges its clients.
 
     Args:
@@ -179,7 +179,7 @@ def warn_of_ignored_client_ids(cfg: DictConfig, dataset: "Dataset", by_client_id
         )
 
 
-def _count_natural_clients(cfg: DictConfig, dataset: "Dataset") -> int:
+def _count_natural_clients(cfg: DictConfig, dataset: Dataset) -> int:
     """Return the number of natural clients, such as writers, according to the dataset's ids.
 
     Returns 0 if there are no ids, if a built-in loader generated them from the configured client
@@ -193,7 +193,7 @@ def _count_natural_clients(cfg: DictConfig, dataset: "Dataset") -> int:
     return _count_distinct_client_ids(dataset)
 
 
-def _choose_client_count(dataset: "Dataset") -> int:
+def _choose_client_count(dataset: Dataset) -> int:
     """Return the default number of clients: one for each distinct client id of the dataset.
 
     Without ids it is 8, but at most the number of training examples, or of groups of examples that
@@ -203,7 +203,7 @@ def _choose_client_count(dataset: "Dataset") -> int:
     return _count_distinct_client_ids(dataset) or min(DEFAULT_CLIENT_COUNT, examples)
 
 
-def _count_distinct_client_ids(dataset: "Dataset") -> int:
+def _count_distinct_client_ids(dataset: Dataset) -> int:
     """Return the number of distinct client ids in the training set; 0 without ids."""
     import numpy as np
 

@@ -54,7 +54,7 @@ def is_goal_metric_stated(cfg: DictConfig) -> bool:
     return goal["metric"] is not None and not str(goal["metric"]).startswith("${goal_metric:")
 
 
-def choose_search_metric(sim: "AnySimulation", is_stated: bool) -> KeepBest:
+def choose_search_metric(sim: AnySimulation, is_stated: bool) -> KeepBest:
     """Return the name and direction of the metric that a hyperparameter search optimizes.
 
     This is the goal's metric if that `is_stated`. For a goal that is only a budget of time, bytes
@@ -88,7 +88,7 @@ def choose_search_metric(sim: "AnySimulation", is_stated: bool) -> KeepBest:
     return KeepBest(column, "max")
 
 
-def check_search_keeps_budget(job: "Job", column: str) -> None:
+def check_search_keeps_budget(job: Job, column: str) -> None:
     """Raise ConfigError if a search would choose among runs with a budget by the clients' data."""
     account = job.simulation.account
     if account is None or account.budget is None or job.public_sets is None:

@@ -6,7 +6,7 @@ raise a TypeError that does not name the key.
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import is_dataclass
-from inspect import Parameter, signature
+from inspect import Parameter
 from pathlib import Path
 from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
@@ -22,6 +22,7 @@ from fedlocal.data.clients.batch_sizes import check_batch_size, is_per_client_ba
 from fedlocal.methods.method import Method
 from fedlocal.objective.options import ModelOptions
 from fedlocal.utils.checks import check_seed
+from fedlocal.utils.signatures import read_signature
 
 # Integers of the top level: minimum, and an example.
 INTEGER_SETTINGS = {
@@ -180,7 +181,7 @@ def _read_parameter_types(target: Any) -> dict[str, Any]:
     hints = _read_type_hints(target)
     return {
         key: parameter.kind if parameter.kind == Parameter.VAR_KEYWORD else hints.get(key, Any)
-        for key, parameter in _read_signature(target).items()
+        for key, parameter in _read_parameters(target).items()
     }
 
 
@@ -189,15 +190,15 @@ def _read_type_hints(target: Any) -> dict[str, Any]:
     annotated = target.__init__ if isinstance(target, type) and not is_dataclass(target) else target
     try:
         return get_type_hints(annotated)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         # User code whose annotations only a type checker can resolve.
         return {}
 
 
-def _read_signature(target: Any) -> Mapping[str, Parameter]:
+def _read_parameters(target: Any) -> Mapping[str, Parameter]:
     """Return the parameters of a callable; only `**kwargs` if it has no signature."""
     try:
-        return signature(target).parameters
+        return read_signature(target).parameters
     except ValueError:
         # Some C functions have no signature; their arguments are passed on unchecked.
         return {"keywords": Parameter("keywords", Parameter.VAR_KEYWORD)}

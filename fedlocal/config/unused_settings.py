@@ -209,7 +209,7 @@ def _is_workers_key_builtin(cfg: DictConfig) -> bool:
     return is_builtin or not can_take_parameter("dataset", cfg.dataset, "workers")
 
 
-def fill_step_counts(effective_settings: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
+def fill_step_counts(effective_settings: Mapping[str, Any], sim: AnySimulation) -> dict[str, Any]:
     """Return a copy of `effective_settings` with the simulation's actual local step counts.
 
     Only existing entries are replaced: `steps` by the total number of local steps, and `H` by the

@@ -2,7 +2,7 @@
 
 import re
 from copy import deepcopy
-from inspect import Parameter, signature
+from inspect import Parameter
 from typing import Any
 
 from omegaconf import DictConfig, open_dict
@@ -19,6 +19,7 @@ from fedlocal.slots.compress import Identity
 from fedlocal.slots.inner import ConstantRate, Momentum, sgd
 from fedlocal.slots.period import ConstantPeriod, Epochs, period_of
 from fedlocal.utils.run_warnings import warn
+from fedlocal.utils.signatures import read_signature
 
 # Groups that change a strategy's slots, and have no argument of `simulate`.
 _STRATEGY_ONLY_GROUPS = ("correction", "outer_rate", "companion")
@@ -34,7 +35,7 @@ def check_method_takes_lr_and_period(cfg: DictConfig) -> None:
     is_given = cfg.get("strategy") is not None and "_target_" in cfg.strategy
     if not is_given or not is_method_class(cls := _locate_strategy(cfg)):
         return
-    parameters = signature(cls).parameters
+    parameters = read_signature(cls).parameters
     takes_any = any(one.kind == Parameter.VAR_KEYWORD for one in parameters.values())
     if not takes_any and not {"lr", "period"} <= parameters.keys():
         raise ValueError(
@@ -157,7 +158,9 @@ def _warn_of_overridden_defaults(method: Method) -> None:
     """
     cls = type(method)
     for name, (key, command_default) in _DEFAULTS.items():
-        class_default = getattr(signature(cls).parameters.get(name), "default", Parameter.empty)
+        class_default = getattr(
+            read_signature(cls).parameters.get(name), "default", Parameter.empty
+        )
         is_chosen = class_default not in (Parameter.empty, getattr(Method, name), command_default)
         if is_chosen and getattr(method, name, None) == command_default:
             warn(

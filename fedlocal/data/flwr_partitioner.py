@@ -1,6 +1,5 @@
 """Partition a dataset with a partitioner of flwr-datasets."""
 
-from inspect import signature
 from typing import Any
 
 import numpy as np
@@ -9,6 +8,7 @@ from numpy.typing import ArrayLike, NDArray
 from fedlocal.data.loaders.huggingface_folders import check_datasets_version
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.row_indices import make_row_indices
+from fedlocal.utils.signatures import read_signature
 
 # Partitioners that keep the examples of one owner together.
 NATURAL_ID_PARTITIONERS = ("NaturalIdPartitioner", "GroupedNaturalIdPartitioner")
@@ -62,7 +62,7 @@ def flwr_partition(
         )
     partitioner_class = getattr(partitioner, name)
     column = np.asarray(labels)
-    parameters = signature(partitioner_class).parameters
+    parameters = read_signature(partitioner_class).parameters
     rows = make_row_indices(len(column))
     if "seed" not in parameters and name not in NATURAL_ID_PARTITIONERS:
         np.random.default_rng(seed).shuffle(rows)

@@ -89,7 +89,7 @@ class Fold:
         folds = np.empty_like(labels)
         ids, starts = np.unique(client_ids[order], return_index=True)
         for client, start, rows in zip(ids, starts, np.split(order, starts[1:]), strict=True):
-            draws = np.random.default_rng([self.seed, abs(client)]).random(len(rows))
+            draws = np.random.default_rng([self.seed, abs(int(client))]).random(len(rows))
             turns = (client if by_place else start) + np.arange(len(rows))
             folds[rows[np.lexsort((draws, labels[rows]))]] = turns % self.folds
         return folds

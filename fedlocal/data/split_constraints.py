@@ -7,6 +7,7 @@ from math import ceil
 import numpy as np
 
 from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.row_indices import Rows
 
 
 class UnknownGroups(ValueError):
@@ -42,7 +43,7 @@ class Ties:
         """Number G of groups."""
         return int(self.groups.max(initial=-1)) + 1
 
-    def take(self, rows: IntArray) -> "Ties":
+    def take(self, rows: Rows) -> Ties:
         """Return the groups and times of these examples."""
         groups = np.unique(self.groups[rows], return_inverse=True)[1]
         return Ties(groups, None if self.times is None else self.times[rows], None, self.doubt)
@@ -79,7 +80,7 @@ class Ties:
         later = begins[begins > begins[0]][-ceil(fraction * len(begins)) :]
         return float(later[0]) if len(later) else np.inf
 
-    def examples(self, *chosen: IntArray) -> list[IntArray]:
+    def examples(self, *chosen: Rows) -> list[IntArray]:
         """Return, for each given array of group ids, the sorted indices of the groups' examples.
 
         >>> [rows.tolist() for rows in Ties(np.array([1, 0, 1])).examples(np.array([1]))]

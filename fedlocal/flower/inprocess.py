@@ -161,14 +161,19 @@ class InProcessGrid(Grid):
             self._reply_seconds.clear()
             return [self._deliver_message(message) for message in messages]
 
-    def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
+    def pull_messages(
+        self,
+        reply_to_message_ids: Iterable[str] | None = None,
+        *,
+        message_ids: Iterable[str] | None = None,
+    ) -> list[Message]:
         """Return the replies that have arrived, in the order of the ids; each can be pulled once.
 
-        The reply to an unknown, already pulled or expired id is an error.
+        Flower has both names for the ids. Without any, all replies are returned.
         """
         with self._lock:
-            answers = [self._mailbox.pull_reply(one) for one in dict.fromkeys(message_ids)]
-        return [answer for answer in answers if answer is not None]
+            ids = reply_to_message_ids if message_ids is None else message_ids
+            return self._mailbox.pull_replies(ids)
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None

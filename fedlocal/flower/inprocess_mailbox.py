@@ -1,13 +1,12 @@
 """Hold the messages and replies of an in-process run, following a SuperLink's rules."""
 
 import time
-from copy import copy
+from collections.abc import Iterable
 from logging import getLogger
 
-from flwr.app import Error, Message, Metadata, RecordDict
+from flwr.app import Message, Metadata
 
-from fedlocal.flower.flower_internals import set_id_from_content, set_message_id
-from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID, ErrorCode
+from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
 
 log = getLogger("flwr")
 
@@ -20,7 +19,7 @@ class Mailbox:
 
     def __init__(self, run_id: int) -> None:
         self._run_id = run_id
-        self._sent: dict[str, Metadata] = {}
+        self._sent = set[str]()
         self._replies: dict[str, Message] = {}
 
     def check_message(self, message: Message) -> None:
@@ -41,7 +40,7 @@ class Mailbox:
         message_id = message.metadata.message_id
         if message_id in self._sent:
             return False
-        self._sent[message_id] = copy(message.metadata)
+        self._sent.add(message_id)
         return True
 
     def store_reply(self, reply: Message) -> None:
@@ -54,31 +53,12 @@ class Mailbox:
         else:
             self._replies[request_id] = reply
 
-    def pull_reply(self, message_id: str) -> Message | None:
-        """Return a message's reply, an error if no reply can arrive, or None while pending."""
-        answer = self._find_reply(message_id)
-        if answer is not None:
-            self._sent.pop(message_id, None)
-            self._replies.pop(message_id, None)
-        return answer
-
-    def _find_reply(self, message_id: str) -> Message | None:
-        """Return the stored reply, an error reply if unknown or expired, or None while pending."""
-        sent = self._sent.get(message_id)
-        reply = self._replies.get(message_id)
-        if sent is None or _has_expired(sent):
-            error = Error(ErrorCode.MESSAGE_UNAVAILABLE, "The message is unknown or has expired.")
-            return _build_error_reply(error, message_id)
-        if reply is not None and _has_expired(reply.metadata):
-            error = Error(ErrorCode.REPLY_MESSAGE_UNAVAILABLE, "The reply has expired.")
-            return _build_error_reply(error, message_id)
-        return reply
-
-
-def _build_error_reply(error: Error, message_id: str) -> Message:
-    """Build a Flower reply that carries `error` and answers the message with this id."""
-    request = set_message_id(Message(RecordDict(), SUPERLINK_NODE_ID, "system"), message_id)
-    return set_id_from_content(Message(error, reply_to=request))
+    def pull_replies(self, message_ids: Iterable[str] | None) -> list[Message]:
+        """Remove and return the unexpired replies to these messages; to all for None."""
+        ids = [*self._replies] if message_ids is None else message_ids
+        replies = [reply for one in ids if (reply := self._replies.pop(one, None)) is not None]
+        self._sent.difference_update(reply.metadata.reply_to_message_id for reply in replies)
+        return [reply for reply in replies if not _has_expired(reply.metadata)]
 
 
 def _has_expired(metadata: Metadata) -> bool:

@@ -64,7 +64,7 @@ class InProcessNode:
             except SystemExit:
                 # Changes of the app's state are lost with its process.
                 context = self.context
-                error = Error(ErrorCode.CLIENT_APP_CRASHED, "ClientApp stopped responding.")
+                error = Error(ErrorCode.UNKNOWN, "ClientApp stopped responding.")
                 reply = Message(error, reply_to=instruction)
             except Exception as raised:
                 log.error("ClientApp raised an exception", exc_info=raised)

@@ -118,7 +118,7 @@ def save_final_models(
 def write_models(
     models: Iterable[tuple[nn.Module, Sequence[str], Mapping[str, Tensor]]],
     is_personalized: bool,
-    node: "Node | MethodNode",
+    node: Node | MethodNode,
     request: TrainRequest,
     content: RecordDict,
     site: str,

@@ -19,7 +19,7 @@ _DOWNLOAD_SECONDS = 0.5
 class PendingReply:
     """Sends one message to a node on construction, and lets the server poll for the reply.
 
-    Each poll has its own thread, because a download may take long. Without `patch_reply_download`,
+    Each poll has its own thread, because a download may take long. Without `DeployedGrid`,
     it lasts as long as the node's upload, which may stall.
 
     Attributes:
@@ -59,9 +59,7 @@ class PendingReply:
             self._download = None
             if messages:
                 self.content, self.failure = unwrap_reply(messages[0], self._payload_count)
-        # Flower reports an expired message as one that it cannot find.
-        has_expired = self.failure and monotonic() - self._sent_at >= self._timeout
-        if self.content is None and (is_late or has_expired):
+        if self.content is None and is_late:
             self.failure = f"no reply within {self._timeout:g} s (runtime.timeout_seconds)"
         return self.content is not None or bool(self.failure)
 

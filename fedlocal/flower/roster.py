@@ -86,7 +86,7 @@ def parse_public_key(text: str) -> ec.EllipticCurvePublicKey:
     """Parse an ECDSA P-384 public key in OpenSSH format; raise ValueError for any other text."""
     try:
         key = serialization.load_ssh_public_key(text.encode())
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         key = None
     if not (isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP384R1)):
         raise ValueError(f"{text[:40]!r} is not a public key of the type ecdsa-sha2-nistp384")

@@ -122,7 +122,7 @@ class FlowerEngine(Engine):
         if find_spec("ray") is None:
             raise ConfigError(
                 "runtime=flower needs Ray, which is not installed; flwr[simulation] installs it"
-                " only on Python 3.11 to 3.14, and runtime=vmapped runs without it"
+                " only on Python 3.14, and runtime=vmapped runs without it"
             )
         if self.secure_aggregation:
             check_supports_secure_aggregation(job.strategy_simulation)

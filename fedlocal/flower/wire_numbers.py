@@ -7,8 +7,7 @@ SUPERLINK_NODE_ID = 1
 class ErrorCode:
     """Flower's numeric codes for why a message failed, as found in `message.error.code`."""
 
+    UNKNOWN = 0
     LOAD_CLIENT_APP_EXCEPTION = 1
     CLIENT_APP_RAISED_EXCEPTION = 2
-    MESSAGE_UNAVAILABLE = 3
-    REPLY_MESSAGE_UNAVAILABLE = 4
-    CLIENT_APP_CRASHED = 8
+    NODE_UNAVAILABLE = 5

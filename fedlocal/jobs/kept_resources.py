@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 
 class Resource(Protocol):
@@ -12,8 +12,6 @@ class Resource(Protocol):
 
     def close(self) -> None: ...
 
-
-R = TypeVar("R", bound=Resource)
 
 # The id of the command's process, and its resources by their class.
 _scope = ContextVar[tuple[int, dict[type, Any]] | None]("kept_resources", default=None)
@@ -30,7 +28,7 @@ def keep_resources_across_jobs() -> Iterator[None]:
         _scope.reset(token)
 
 
-def find_kept_resource(kind: type[R]) -> R | None:
+def find_kept_resource[R: Resource](kind: type[R]) -> R | None:
     """Return the command's instance of a class, which the first call creates.
 
     The result is None where nothing would close the instance: outside of

@@ -184,7 +184,7 @@ class BatchDrawer:
         return "dataset" in vars(self) and self.dataset.was_read
 
     @contextmanager
-    def take_over_loaders(self, earlier: "BatchDrawer | None") -> Iterator[None]:
+    def take_over_loaders(self, earlier: BatchDrawer | None) -> Iterator[None]:
         """Redirect the loaders and datasets of an `earlier` drawer to this one, within the block.
 
         A loader that `setup_client` created thus yields the current round's batches in `train`.
@@ -204,7 +204,7 @@ class BatchDrawer:
         self.steps += steps
         self.random_steps += steps
 
-    def draw_batches(self) -> "RoundBatches":
+    def draw_batches(self) -> RoundBatches:
         """Return the round's random batches; the first call matches `rounds/cohort.py`."""
         data = self._data
         steps = data.count_steps(self.client, self._round_index, self._seed)
@@ -226,7 +226,7 @@ class BatchDrawer:
             self._create_rng(Purpose.BATCHES, next(self._epoch_rng_offsets))
         )
 
-    def draw_epoch(self, steps: int, drop_last: bool) -> "RoundBatches":
+    def draw_epoch(self, steps: int, drop_last: bool) -> RoundBatches:
         """Return the `steps` batches of one pass over `client.loader()`.
 
         They form an epoch, whose last batch may be short. With a sequence of batches, a pass that
@@ -244,7 +244,7 @@ class BatchDrawer:
             return RoundBatches(self, self._take_pass(cursor, steps), steps)
         return RoundBatches(self, self._continue_sequence(cursor, steps), steps)
 
-    def read_all_examples(self) -> "RoundBatches":
+    def read_all_examples(self) -> RoundBatches:
         """Return batches that hold each of the client's examples once."""
         examples = self._select_examples(np.sort(self._data.clients.examples(self.client)))
         batches = OrderedBatches(examples, int(self._data.widths[self.client]))
@@ -345,7 +345,7 @@ class RoundBatches(Iterator[Any]):
     def __len__(self) -> int:
         return self._count
 
-    def __iter__(self) -> "RoundBatches":
+    def __iter__(self) -> RoundBatches:
         if self._is_exhausted:
             raise MethodError(
                 "these batches are used up; call client.batches() for each pass, or take"

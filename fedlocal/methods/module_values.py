@@ -28,7 +28,7 @@ class ModuleStateRestorer:
     that one client's changes do not reach the next client.
     """
 
-    def __init__(self, module: nn.Module, base: "ModuleStateRestorer | None" = None) -> None:
+    def __init__(self, module: nn.Module, base: ModuleStateRestorer | None = None) -> None:
         """Record the module, and reuse the records of `base` for unchanged layers."""
         base_parts = () if base is None else base._snapshots.values()
         unchanged = {id(part.owner): part for part in base_parts if not part.has_changed()}

@@ -1,7 +1,6 @@
 """Check that the hooks of a `fedlocal.Method` use the settings that the run was given."""
 
 from collections.abc import Collection
-from inspect import signature
 
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.logs import (
@@ -19,6 +18,7 @@ from fedlocal.methods.logs import (
 )
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.signatures import read_signature
 
 # Optimizer settings that a method's field may shadow, with the remedy for each.
 _REMEDIES = {
@@ -142,7 +142,7 @@ def _warn_of_shadowed_settings(sim: MethodSimulation, diagnostics: Collection[st
     """
     method = sim.method
     protocol = sim.protocol
-    arguments = signature(type(method)).parameters
+    arguments = read_signature(type(method)).parameters
     remedies = _REMEDIES if STEPPED_OPTIMIZER in diagnostics else {}
     for name, remedy in remedies.items():
         # A constructor may keep its argument under another name.

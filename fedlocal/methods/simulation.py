@@ -103,13 +103,13 @@ class MethodPopulation(ABC):
     is_local: ClassVar[bool] = False
 
     @abstractmethod
-    def create_state(self, sim: "MethodSimulation") -> Any:
+    def create_state(self, sim: MethodSimulation) -> Any:
         """Return `MethodState.clients` before the first round."""
 
     @abstractmethod
     def train(
         self,
-        sim: "MethodSimulation",
+        sim: MethodSimulation,
         state: MethodState,
         messages: Mapping[int, Packed],
         steps: RoundSteps,
@@ -122,7 +122,7 @@ class MethodPopulation(ABC):
 
     @abstractmethod
     def score(
-        self, sim: "MethodSimulation", state: MethodState, ids: Sequence[int], model: Packed | None
+        self, sim: MethodSimulation, state: MethodState, ids: Sequence[int], model: Packed | None
     ) -> dict[int, SetScores]:
         """Evaluate the global model on these clients, or their personal ones if `model` is None."""
 

@@ -29,7 +29,7 @@ from fedlocal.rounds.round_info import average_learning_rates
 from fedlocal.slots import Rate
 from fedlocal.utils.arrays import FloatArray
 
-_ACTIVE_SCHEDULE: ContextVar["StepSchedule"] = ContextVar("schedule")
+_ACTIVE_SCHEDULE: ContextVar[StepSchedule] = ContextVar("schedule")
 
 
 class RoundSteps(NamedTuple):

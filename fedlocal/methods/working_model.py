@@ -61,7 +61,7 @@ class WorkingModel:
         self.module_values.write(self._values, "client.model", copies_parameters)
         return self.module
 
-    def record_setup(self) -> "WorkingModel":
+    def record_setup(self) -> WorkingModel:
         """Return a snapshot of the module after `setup_client`; `self` if nothing has changed."""
         if self.module_values.is_unchanged(self._values):
             return self

@@ -44,7 +44,7 @@ class _StandIn(tuple[Any, ...]):
 
     path = ""
 
-    def __new__(cls, *values: Any) -> "_StandIn":
+    def __new__(cls, *values: Any) -> _StandIn:
         return super().__new__(cls, values)
 
 

@@ -209,7 +209,7 @@ def _read_target_scale(folder: Path) -> float:
     try:
         verify_checksum(folder / PREPARATION)
         return float(read_json(folder / PREPARATION)["target"]["scale"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return 1.0
 
 
@@ -228,7 +228,7 @@ def drop_unmet_split_rule(folder: Path, summary: Content) -> Content:
     try:
         with np.load(folder / PARTITION) as file:
             sizes, num_classes = np.diff(file["chunk_offsets"]), file["label_histogram"].shape[1]
-    except (OSError, ValueError, KeyError, BadZipFile):
+    except OSError, ValueError, KeyError, BadZipFile:
         return summary
     is_changed = (
         # Sizes count rows, whereas a scheme counts groups.
@@ -310,7 +310,7 @@ def _read_ledger_entries(folder: Path, keys: list[str]) -> Mapping[str, Any]:
     try:
         with wrap_parse_errors(folder / LEDGER, "a ledger"), np.load(folder / LEDGER) as file:
             return {key: file[key] for key in keys if key in file}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

@@ -112,7 +112,7 @@ def _build_graph(
                 node = {"kind": "items", "form": form, "keys": keys, "items": items}
             case ["list" | "tuple" as kind, parts]:
                 is_alike = isinstance(like, list) and len(like) == len(parts)
-                items = [*map(add, parts, like if is_alike else [None] * len(parts))]
+                items = [*map(add, parts, like if is_alike else [None] * len(parts), strict=True)]
                 node = {"kind": "items", "form": [kind], "items": items}
             case list():
                 node = {"kind": "tensor", "data": packed}

@@ -43,7 +43,7 @@ def has_flat_weights(checkpoint: Content) -> bool:
     return get_state(checkpoint)[0] != "fedlocal:MethodState"
 
 
-def read_method_weights(checkpoint: Content) -> "dict[str, Tensor]":
+def read_method_weights(checkpoint: Content) -> dict[str, Tensor]:
     """Return the tensors of a `Method`'s `server.model` by name, without the constants."""
     _, (_, (_, (structure, (_, tensors))), *_) = get_state(checkpoint)
     objects = parse_method_state(structure)["objects"]
@@ -52,7 +52,7 @@ def read_method_weights(checkpoint: Content) -> "dict[str, Tensor]":
     return {name: tensors[index] for name, (kind, index) in entries if kind != "constant"}
 
 
-def compute_flat_weights(checkpoint: Content, config: Content) -> "Tensor | None":
+def compute_flat_weights(checkpoint: Content, config: Content) -> Tensor | None:
     """Return the shared parameters [P] of a strategy's global model; None if the file has none.
 
     If a strategy derives its evaluated model with settings that no state holds, as FedACG does,
@@ -96,7 +96,7 @@ def compute_flat_weights(checkpoint: Content, config: Content) -> "Tensor | None
             return anchor.mean(0)
 
 
-def _expand_rows(anchor: Any) -> "Tensor":
+def _expand_rows(anchor: Any) -> Tensor:
     if not isinstance(anchor, list):
         return anchor
     _, (distinct, index) = anchor
@@ -109,7 +109,7 @@ def _get_memory_kind(client_state: Any) -> str:
     return memory[0] if isinstance(memory, list) else ""
 
 
-def _average_memories(fresh: Any, blocks: Any, block: Any, row: Any) -> "Tensor":
+def _average_memories(fresh: Any, blocks: Any, block: Any, row: Any) -> Tensor:
     """Return the mean over a table's clients of the first field of the aggregation rule's state."""
     _, (initial, *_) = fresh[1][3]
     (_, block_numbers), (_, rows) = block, row
@@ -120,7 +120,7 @@ def _average_memories(fresh: Any, blocks: Any, block: Any, row: Any) -> "Tensor"
     return total / len(rows)
 
 
-def get_flat_buffers(checkpoint: Content) -> "Tensor | None":
+def get_flat_buffers(checkpoint: Content) -> Tensor | None:
     """Return the buffers [B] that a strategy's server has averaged; None if there are none."""
     _, (_, _, (_, server), *_) = get_state(checkpoint)
     return server[6] if server[6:] and not isinstance(server[6], list) else None

@@ -6,14 +6,13 @@ buffers and runs under every strategy.
 """
 
 import math
-from typing import TypeVar
 
 from torch import nn
 
-Module = TypeVar("Module", bound=nn.Module)
 
-
-def batch_norm_to_group_norm(module: Module, groups: int = 2) -> Module | nn.GroupNorm:
+def batch_norm_to_group_norm[Module: nn.Module](
+    module: Module, groups: int = 2
+) -> Module | nn.GroupNorm:
     """Replace every BatchNorm1d and BatchNorm2d, at any depth, by a GroupNorm.
 
     Scale and shift keep their values, and so do the activations that timm fuses into its BatchNorm

@@ -101,7 +101,7 @@ def _accepts_image_size(network: nn.Module, side: int) -> bool:
     """Return whether a forward pass succeeds on an RGB image of `side` x `side` pixels."""
     try:
         network.eval()(torch.zeros(1, 3, side, side))
-    except (RuntimeError, AssertionError, ValueError):
+    except RuntimeError, AssertionError, ValueError:
         return False
     network.train()
     return True

@@ -56,7 +56,7 @@ class Batch(NamedTuple):
     drawn: Tree = ()
     known: Tree = ()
 
-    def take_half(self, which: int) -> "Batch":
+    def take_half(self, which: int) -> Batch:
         """Return half of the batch: the examples at even positions for 0, at odd ones for 1."""
         indices, mask, draws = take((self.indices, self.mask, self.draws), slice(which, None, 2))
         key = self.key if is_absent(self.key) else self.key + which

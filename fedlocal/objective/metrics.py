@@ -8,7 +8,7 @@ classes of this module take the predicted classes as the run's `fedlocal.Scoring
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from math import inf
-from typing import ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -78,7 +78,7 @@ class Evaluated(NamedTuple):
         """
         return select_scores_and_labels(self.outputs, self.targets, self.require_rule())
 
-    def tabulate_labels(self) -> "Evaluated | None":
+    def tabulate_labels(self) -> Evaluated | None:
         """Return multi-label data with one column for each of its L labels; None for other data.
 
         The labels are the channels of images, or else the last axis.
@@ -351,14 +351,16 @@ class AUROC(Metric):
             if classes > 2:
                 # Sigmoids of one class against the rest need not sum to 1.
                 one_hot = true.cpu().numpy()[:, None] == np.arange(classes)
-                return float(roc_auc_score(one_hot, to_float64(scores).cpu().numpy()))
+                return float(cast(float, roc_auc_score(one_hot, to_float64(scores).cpu().numpy())))
             scores = convert_to_logits(to_float64(scores))
         if classes == 2:
             ranked = scores if scores.ndim == 1 else scores[:, 1] - scores[:, 0]
             ranked = to_float64(ranked).clamp(-MAX_SCORE, MAX_SCORE)
-            return float(roc_auc_score(true.cpu().numpy(), ranked.cpu().numpy()))
+            return float(cast(float, roc_auc_score(true.cpu().numpy(), ranked.cpu().numpy())))
         probabilities = torch.softmax(to_float64(scores), 1).cpu().numpy()
-        return float(roc_auc_score(true.cpu().numpy(), probabilities, multi_class="ovr"))
+        return float(
+            cast(float, roc_auc_score(true.cpu().numpy(), probabilities, multi_class="ovr"))
+        )
 
 
 @dataclass(frozen=True)

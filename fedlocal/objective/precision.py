@@ -2,10 +2,11 @@
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
-from inspect import signature
 from typing import Any, Literal, get_args
 
 import torch
+
+from fedlocal.utils.signatures import read_signature
 
 # Dtypes of parameters that a run can have.
 DTYPES = (torch.float32, torch.float64, torch.float16)
@@ -25,7 +26,7 @@ _LAYER_BACKENDS = (
     _TORCH_BACKENDS.mkldnn.rnn,
 )
 # Arguments with which `cudnn.flags` changes nothing; they differ between versions of torch.
-_UNCHANGED_FLAGS = dict.fromkeys(signature(_TORCH_BACKENDS.cudnn.flags).parameters)
+_UNCHANGED_FLAGS = dict.fromkeys(read_signature(_TORCH_BACKENDS.cudnn.flags).parameters)
 
 
 def check_precision(precision: str, dtype: torch.dtype) -> None:

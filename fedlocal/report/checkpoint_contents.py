@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
-from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +21,7 @@ from fedlocal.report.trained import build_untrained_model
 from fedlocal.utils.checks import check_types
 from fedlocal.utils.run_layout import VOCABULARY
 from fedlocal.utils.run_warnings import suppress_warnings
+from fedlocal.utils.signatures import read_signature
 from fedlocal.vectors.global_rng import use_global_seed
 
 # A model's constructor may refuse wrong sizes in any of these ways.
@@ -110,6 +110,6 @@ def _propose_sizes(weights: StoredWeights, cfg: DictConfig) -> Iterator[Sizes]:
             folder,
             weights.config["dataset"],
             vocabulary=read_vocabulary(path) if path.exists() else Vocabulary(),
-            takes_tokens="num_tokens" in signature(build_model_factory(cfg)).parameters,
+            takes_tokens="num_tokens" in read_signature(build_model_factory(cfg)).parameters,
             count_surplus=lambda sizes: weights.count_surplus(build_untrained_model(cfg, *sizes)),
         )

@@ -120,7 +120,7 @@ def read_run_entry(folder: Path) -> RunEntry:
         settings = " ".join(one for one in plain if not one.startswith(hidden))
         result = _format_main_metric(row)
         rounds = format_count(row.get("round", 0), "round", ".0f")
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, yaml.YAMLError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError, yaml.YAMLError:
         name = result = rounds = settings = ""
         state = "damaged"
     return RunEntry(_read_start_time(folder), name, result, state, rounds, str(folder), settings)

@@ -72,7 +72,7 @@ MAX_UNWRAPPED_CHARS = 20
 MAX_RANKED_CONDITIONS = 4
 
 
-def show_report(report: "Report", folder: Path) -> None:
+def show_report(report: Report, folder: Path) -> None:
     """Print a report: the shared settings, a table of results, and notes.
 
     Runs that differ only in seed and fold are averaged into one row. `folder` is printed as the
@@ -115,7 +115,7 @@ def show_report(report: "Report", folder: Path) -> None:
             print(escape_control_characters(remark))
 
 
-def _show_ranking(report: "Report", folder: Path, notes: list[str]) -> None:
+def _show_ranking(report: Report, folder: Path, notes: list[str]) -> None:
     """Print the configurations by their time to the target, with the notes and the conclusions."""
     from fedlocal.report.answer.table import build_answer
 
@@ -131,7 +131,7 @@ def _show_ranking(report: "Report", folder: Path, notes: list[str]) -> None:
         print(escape_control_characters(line))
 
 
-def show_winner_command(report: "Report") -> None:
+def show_winner_command(report: Report) -> None:
     """Print the command of the fastest configuration, if the report has a single one."""
     from fedlocal.report.answer.winner_command import format_winner_command
 
@@ -170,7 +170,7 @@ def _abbreviate_metrics(setting: str) -> str:
 
 
 def show_published_comparisons(
-    comparisons: "Sequence[PublishedComparison]", names: DisplayNames = DEFAULT_NAMES
+    comparisons: Sequence[PublishedComparison], names: DisplayNames = DEFAULT_NAMES
 ) -> None:
     """Print the runs' results next to those of the papers that they reproduce, if any."""
     from fedlocal.report.tabular.published import build_published_table
@@ -191,7 +191,7 @@ def show_run_against_published(folder: Path) -> None:
         print("the recipe has no published result for this method and these settings")
 
 
-def show_table(table: "PaperTable") -> None:
+def show_table(table: PaperTable) -> None:
     """Print a table for a paper with its notes; an asterisk replaces bold type."""
     texts = table.texts.map(escape_control_characters)
     columns = {

@@ -65,7 +65,7 @@ class ClientTable:
     row: IntArray
 
     @classmethod
-    def of(cls, fresh: Tree, num_clients: int) -> "ClientTable":
+    def of(cls, fresh: Tree, num_clients: int) -> ClientTable:
         """Create a table in which every client has the initial state `fresh`."""
         zeros = np.zeros(num_clients, dtype=np.int64)
         return cls(fresh, blocks=(), block=zeros - 1, row=zeros)
@@ -102,7 +102,7 @@ class ClientTable:
         block = self.block[ids]
         row = self.row[ids]
         used_blocks, source_indices = np.unique(block, return_inverse=True)
-        sources = [self._get_block(number) for number in used_blocks]
+        sources = [self._get_block(number) for number in used_blocks.tolist()]
         if _selects_whole_block(sources, row):
             return self._move_to_device(sources[0].states)
         locations = list(zip(source_indices.tolist(), row.tolist(), strict=True))
@@ -119,7 +119,7 @@ class ClientTable:
         """Return the states of all clients, every tensor [K, ...]."""
         return self.take(np.arange(len(self)))
 
-    def put(self, ids: IntArray, states: Tree, spill: str | None = None) -> "ClientTable":
+    def put(self, ids: IntArray, states: Tree, spill: str | None = None) -> ClientTable:
         """Return a table with new states of these clients.
 
         Args:
@@ -160,7 +160,7 @@ class ClientTable:
 
     def put_blocks(
         self, blocks: Sequence[tuple[IntArray, Tree]], spill: str | None = None
-    ) -> "ClientTable":
+    ) -> ClientTable:
         """Return a table with new states, with one block for each pair of ids and states."""
         if not blocks or self.is_empty:
             return self
@@ -183,7 +183,7 @@ class ClientTable:
         finally:
             del vars(self)["is_expendable"]
 
-    def released(self) -> "ClientTable":
+    def released(self) -> ClientTable:
         """Move the states to a new table, and invalidate this table if it is `expendable`.
 
         A state is then freed as soon as `put` has replaced it, although callers still refer to this
@@ -194,12 +194,12 @@ class ClientTable:
             del vars(self)["blocks"]
         return successor
 
-    def only(self, part: Callable[[Tree], Tree]) -> "ClientTable":
+    def only(self, part: Callable[[Tree], Tree]) -> ClientTable:
         """Return a table of the part of each state that `part` selects, without copying tensors."""
         blocks = tuple(block._replace(states=part(block.states)) for block in self.blocks)
         return replace(self, fresh=part(self.fresh), blocks=blocks)
 
-    def to(self, device: torch.device) -> "ClientTable":
+    def to(self, device: torch.device) -> ClientTable:
         """Return a copy on this device; offloaded blocks stay in their files."""
 
         def copy(t: Tensor) -> Tensor:
@@ -213,7 +213,7 @@ class ClientTable:
         )
         return replace(self, fresh=tree_map(copy, self.fresh), blocks=blocks)
 
-    def in_files(self, spill: str) -> "ClientTable":
+    def in_files(self, spill: str) -> ClientTable:
         """Return the table with all of its rows offloaded to files in the folder `spill`."""
         blocks = (b if b.spilled else _create_block([b.states], b.size, spill) for b in self.blocks)
         return replace(self, blocks=tuple(blocks))

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
 
 
-def build_runner(sim: "Simulation") -> Runner:
+def build_runner(sim: Simulation) -> Runner:
     """Build the `Runner`, which executes the local training of each round's clients.
 
     As a side effect, malloc is configured to keep freed memory for reuse in later rounds.
@@ -38,7 +38,7 @@ def build_runner(sim: "Simulation") -> Runner:
     return sim.runtime.runner(_build_client(sim, gradients), run_size, sim.tracing)
 
 
-def _tune_allocator(sim: "Simulation") -> None:
+def _tune_allocator(sim: Simulation) -> None:
     """Make malloc keep freed memory for reuse in later rounds."""
     retain_freed_memory()
     if sim.start.is_cpu:
@@ -49,7 +49,7 @@ def _tune_allocator(sim: "Simulation") -> None:
         )
 
 
-def _build_gradient_functions(sim: "Simulation") -> Gradients:
+def _build_gradient_functions(sim: Simulation) -> Gradients:
     """Build the gradient functions that the clients' local steps call."""
     objective = _select_client_objective(sim)
     # A trace would merge repeated computations, and so keep their results in memory.
@@ -72,7 +72,7 @@ def _build_gradient_functions(sim: "Simulation") -> Gradients:
     return add_fixed_length_trimming(gradients, objective.trimming, objective.y)
 
 
-def _estimate_run_size(sim: "Simulation") -> RunSize:
+def _estimate_run_size(sim: Simulation) -> RunSize:
     """Estimate the run's local steps, cohort size and batch size from its configuration."""
     period = sim.strategy.period
     steps = ceil(period.steps(period.init(), 0, sim.epochs).mean())
@@ -82,7 +82,7 @@ def _estimate_run_size(sim: "Simulation") -> RunSize:
     return RunSize(steps=sim.rounds * steps, clients=members, round_steps=steps, batch=batch)
 
 
-def _build_client(sim: "Simulation", gradients: Gradients) -> Client:
+def _build_client(sim: Simulation, gradients: Gradients) -> Client:
     """Build the `Client`, which implements the client side of a round."""
     if not needs_mutation_monitor(sim.strategy):
         return Client(sim.strategy, gradients, sim.personal, sim.personal_steps)
@@ -91,7 +91,7 @@ def _build_client(sim: "Simulation", gradients: Gradients) -> Client:
     return Client(sim.strategy, gradients, sim.personal, sim.personal_steps, watch=sim.watch)
 
 
-def _select_client_objective(sim: "Simulation") -> Objective:
+def _select_client_objective(sim: Simulation) -> Objective:
     """Return the objective (model, loss and gradient clipping) with which clients train.
 
     This is the run's objective. If clients upload gradients instead of models, its clipping is
@@ -144,7 +144,7 @@ def estimate_round_bytes(model_bytes: int, cohort_size: int, state_bytes: int) -
     return (30 + 3 * cohort_size) * model_bytes + 2 * state_bytes
 
 
-def can_pad_batches(sim: "Simulation") -> bool:
+def can_pad_batches(sim: Simulation) -> bool:
     """Return whether mini-batches can be padded to one size without changing their gradients."""
     chunks = [chunk for k in sim.clients.present for chunk in sim.clients.chunks[k]]
     examples = np.concatenate(chunks)
@@ -153,7 +153,7 @@ def can_pad_batches(sim: "Simulation") -> bool:
     )
 
 
-def _list_batch_sizes(sim: "Simulation") -> list[int]:
+def _list_batch_sizes(sim: Simulation) -> list[int]:
     """Return the distinct sizes of the run's mini-batches and full-batch gradient chunks."""
     sizes = sim.widths[sim.clients.present]
     strategy = sim.strategy

@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
 
 
-def derive_single_process_run(sim: "Simulation") -> "Simulation":
+def derive_single_process_run(sim: Simulation) -> Simulation:
     """Return a copy of the run with a single-process runtime, which waits for no other rank."""
     return replace(sim, runtime=getattr(sim.runtime, "inner", sim.runtime))
 
 
-def derive_optimizer_only_run(sim: "Simulation", period: Period) -> "Simulation":
+def derive_optimizer_only_run(sim: Simulation, period: Period) -> Simulation:
     """Return a copy of the run that takes ordinary optimizer steps, as for fine-tuning.
 
     Of the strategy it keeps only the client optimizer and weight decay; privacy noise and
@@ -50,7 +50,7 @@ def derive_optimizer_only_run(sim: "Simulation", period: Period) -> "Simulation"
     )
 
 
-def derive_personalization_run(sim: "Simulation") -> "Simulation | None":
+def derive_personalization_run(sim: Simulation) -> Simulation | None:
     """Return a copy of the run with which clients fine-tune their personalized models.
 
     It takes ordinary optimizer steps, whose number and learning rate come from the strategy's
@@ -66,7 +66,7 @@ def derive_personalization_run(sim: "Simulation") -> "Simulation | None":
     return plain
 
 
-def derive_single_client_run(sim: "Simulation", examples: Examples, period: Period) -> "Simulation":
+def derive_single_client_run(sim: Simulation, examples: Examples, period: Period) -> Simulation:
     """Return a copy of the run in which one client takes ordinary optimizer steps on `examples`.
 
     It serves server-side training and fine-tuning. `period` gives the number of local steps.

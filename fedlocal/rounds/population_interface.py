@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -14,10 +14,9 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.trees import Tree
 
 # `Simulation`, which holds the population and therefore cannot be imported here.
-Run = TypeVar("Run", contravariant=True)
 
 
-class Population(Protocol[Run]):
+class Population[Run](Protocol):
     """Interface through which the server trains and evaluates the clients of a run.
 
     It hides whether the clients are simulated in this process or run on other machines.

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sized
 from functools import cached_property
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -11,8 +11,6 @@ from fedlocal.rounds.messages.formats import MessageFormats
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
-
-Value = TypeVar("Value")
 
 
 class RoundSetup(Protocol):
@@ -45,7 +43,7 @@ class RoundSetup(Protocol):
     def weight_counts(self) -> FloatArray: ...
     @cached_property
     def widths(self) -> IntArray: ...
-    def once(self, function: Callable[[Any], Value]) -> Value: ...
+    def once[Value](self, function: Callable[[Any], Value]) -> Value: ...
     def compute_learning_rates(self, plan: RoundPlan) -> FloatArray: ...
     def compute_start_models(
         self, received: Tensor, members: IntArray, round_index: int

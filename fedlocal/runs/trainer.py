@@ -122,7 +122,7 @@ class Trainer(ABC):
         """Return the final progress, after gathering any remote state that `build_result` needs."""
         return progress
 
-    def begin(self, stored: Progress | None = None) -> "ActiveRun":
+    def begin(self, stored: Progress | None = None) -> ActiveRun:
         """Return the run at its start, or at the progress of a checkpoint."""
         return ActiveRun(self, stored or Progress(self.create_state(), history=[], records=[]))
 

@@ -95,7 +95,7 @@ def read_warnings(folder: Path) -> dict[str, str]:
     try:
         entries = read_stored("warnings", folder / WARNINGS)["warnings"]
         return {str(entry["message"]): str(entry["category"]) for entry in entries}
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return {UNREADABLE_MESSAGE: LOG_CATEGORY}
 
 

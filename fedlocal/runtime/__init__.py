@@ -23,7 +23,7 @@ HOMES = {"Distributed": "distributed", "Loop": "loop", "Vmapped": "vmapped"}
 __getattr__, __dir__ = create_lazy_exports(__name__, HOMES)
 
 
-def resolve_runtime(runtime: "str | Runtime") -> "Runtime":
+def resolve_runtime(runtime: str | Runtime) -> Runtime:
     """Create the runtime "vmapped", "loop" or "distributed"; return an instance unchanged.
 
     A runtime determines how the clients' local training is executed.

@@ -104,7 +104,7 @@ class StaleTraceDetector:
     def _describe_change(self) -> str:
         """Return why the step differs from the reference; "" if it does not."""
         current = self._probe_objective(self._get_current_objective())
-        if all(map(are_close, current, self._reference)):
+        if all(map(are_close, current, self._reference, strict=False)):
             return ""
         if (
             isinstance(self._loss, nn.Module)
@@ -172,7 +172,7 @@ class StaleTraceDetector:
 
     def _can_reproduce(self, objective: Objective, expected: list[Tensor]) -> bool:
         """Return whether probing this objective gives the expected tensors."""
-        return all(map(are_close, self._probe_objective(objective), expected))
+        return all(map(are_close, self._probe_objective(objective), expected, strict=False))
 
     @use_full_precision()
     @torch.no_grad()

@@ -33,7 +33,7 @@ class KeepsLocalModel(ABC):
     delay: int
 
     @abstractmethod
-    def remember(self, x: Tensor, held: Tensor, uplink: "Compressor", noise: Tensor) -> Tree:
+    def remember(self, x: Tensor, held: Tensor, uplink: Compressor, noise: Tensor) -> Tree:
         """Return the state that a client keeps after a round; called instead of `Mixing.end`.
 
         Args:
@@ -93,7 +93,7 @@ class RunsOnClients(ABC):
     """An aggregation rule whose clients upload rule-specific messages instead of model updates."""
 
     @abstractmethod
-    def build_uplink(self) -> "Compressor":
+    def build_uplink(self) -> Compressor:
         """Return the compressor of the messages, which must be the strategy's uplink."""
 
     @abstractmethod

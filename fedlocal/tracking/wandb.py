@@ -3,7 +3,6 @@
 import os
 from dataclasses import dataclass, field
 from hashlib import sha256
-from inspect import signature
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
@@ -15,6 +14,7 @@ from fedlocal.tracking.wandb_history import LOGGED_ROUND, WandbHistoryWriter
 from fedlocal.tracking.wandb_sharing import detach_open_wandb_runs, has_open_wandb_runs
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION
 from fedlocal.utils.run_warnings import warn
+from fedlocal.utils.signatures import read_signature
 
 SECONDS_TO_CONNECT = 10
 # Characters that W&B does not accept in the name of a project.
@@ -206,6 +206,6 @@ def _has_api_key(wandb: Any) -> bool:
     if wandb.run is not None:
         # Left open by a job whose tracker failed. `login` returns False while a run is open.
         return True
-    if "prompt" in signature(wandb.login).parameters:
+    if "prompt" in read_signature(wandb.login).parameters:
         return wandb.login(prompt=False, verify=False)
     return bool(wandb.api.api_key)

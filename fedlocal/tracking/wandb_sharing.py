@@ -19,7 +19,7 @@ _FINISH_METHODS = ("finish", "_finish")
 # The arguments of `wandb.init` that say which run is meant.
 _RUN_ARGUMENTS = ("entity", "project", "id", "name", "group", "job_type")
 
-_open_runs: list["SharedRun"] = []
+_open_runs: list[SharedRun] = []
 _current_run = ContextVar["SharedRun | None"]("wandb_run", default=None)
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -13,7 +13,6 @@ from fedlocal.user_loop.steps import RoundSteps
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.run_warnings import warn
 
-T = TypeVar("T")
 # A GradScaler may skip about 16 steps at the start.
 _MIN_SKIPPED_STEPS_FOR_WARNING = 32
 
@@ -145,7 +144,7 @@ class RoundAgreement:
         self._warnings.add(message)
 
 
-def check_on_all_ranks(
+def check_on_all_ranks[T](
     ranks: Ranks, prepare: Callable[[], tuple[T, Mapping[str, Any]]], advice: str
 ) -> T:
     """Call `prepare`, and raise ValueError on all ranks if it fails or differs on any.

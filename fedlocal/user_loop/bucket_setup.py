@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -17,8 +17,6 @@ from fedlocal.rounds.run_state import RoundPlan, init_server
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.trees import Tree, tree_map
-
-Value = TypeVar("Value")
 
 
 @dataclass(eq=False)
@@ -66,7 +64,7 @@ class BucketSetup:
     def widths(self) -> IntArray:
         return np.ones_like(self.clients)
 
-    def once(self, function: Callable[[Any], Value]) -> Value:
+    def once[Value](self, function: Callable[[Any], Value]) -> Value:
         if function not in self._computed:
             self._computed[function] = function(self)
         return self._computed[function]

@@ -3,7 +3,7 @@
 import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,8 +20,6 @@ from fedlocal.user_loop.model import (
     is_sharded,
 )
 from fedlocal.utils.torch_private import get_process_group_timeout
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -79,7 +77,7 @@ class WorkerRanks(Ranks):
             return tensor
         return broadcast_from_first(tensor, self.replicas, self.exchange_device)
 
-    def _keep_until_waited(self, wait: Callable[[], T]) -> Callable[[], T]:
+    def _keep_until_waited[T](self, wait: Callable[[], T]) -> Callable[[], T]:
         # A function that referred to itself would keep the tensors until a garbage collection.
         def wait_and_forget() -> T:
             self.pending.remove(wait)
@@ -151,7 +149,7 @@ def connect_all_ranks() -> Ranks:
 
 
 @reraise_as_rank_error()
-def gather_objects(ranks: Ranks, value: T) -> list[T]:
+def gather_objects[T](ranks: Ranks, value: T) -> list[T]:
     """Return a picklable value of each rank."""
     values: list[Any] = [None] * ranks.size
     dist.all_gather_object(values, value, ranks.cpu_group)

@@ -35,7 +35,7 @@ def synchronize(
     ranks_per_worker: int = 1,
     examples: float | None = None,
     seed: int = 0,
-) -> "Synchronizer":
+) -> Synchronizer:
     """Apply a strategy to your own training loop on `torch.distributed`. Call it on all ranks.
 
         sync = fedlocal.synchronize(model, optimizer, vrl_sgd(period=32))

@@ -32,7 +32,7 @@ MEASUREMENT_INTERVAL_BYTES = 16 << 20
 SETTLING_MEASUREMENTS = 3
 
 # The pools that serve `allocate_tensor`, in all threads.
-_ACTIVE_POOLS: list["BufferPool"] = []
+_ACTIVE_POOLS: list[BufferPool] = []
 
 
 class BufferPool:
@@ -136,7 +136,7 @@ def _create_anonymous_mmap(nbytes: int) -> mmap.mmap:
     return mmap.mmap(-1, nbytes, access=mmap.ACCESS_COPY)
 
 
-def _recycle_if_pool_alive(pool: "weakref.ref[BufferPool]", buffer: mmap.mmap) -> None:
+def _recycle_if_pool_alive(pool: weakref.ref[BufferPool], buffer: mmap.mmap) -> None:
     """Return a freed buffer to its pool, unless the pool has been garbage collected."""
     if (alive := pool()) is not None:
         alive.recycle_buffer(buffer)

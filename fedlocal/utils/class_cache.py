@@ -2,15 +2,12 @@
 
 from collections.abc import Callable
 from functools import cache
-from typing import ParamSpec, TypeVar, cast
-
-P = ParamSpec("P")
-R = TypeVar("R")
+from typing import cast
 
 _clearers = list[Callable[[], None]]()
 
 
-def cache_by_class(function: Callable[P, R]) -> Callable[P, R]:
+def cache_by_class[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Cache a function's results until `clear_class_caches` is called."""
     cached = cache(function)
     _clearers.append(cached.cache_clear)

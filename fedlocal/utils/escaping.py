@@ -62,7 +62,7 @@ def escape_control_characters(text: str) -> str:
     return CONTROL_CHARACTERS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
 
 
-def escape_rich(text: str) -> "Text":
+def escape_rich(text: str) -> Text:
     """Return a `Text` that the rich library prints literally, with control characters escaped.
 
     In a plain string, rich would interpret brackets as markup.
@@ -110,7 +110,7 @@ def escape_matplotlib(text: str) -> str:
     return "".join(shown).replace("$", r"\$")
 
 
-def escape_html(text: str) -> "Markup":
+def escape_html(text: str) -> Markup:
     r"""Escape text for HTML pages and for plotly figures, which also parse tags and entities.
 
     >>> print(escape_html("<b>R&D</b>"))

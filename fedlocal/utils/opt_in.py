@@ -1,11 +1,7 @@
 """Hooks that a class opts into by inheriting from their base class."""
 
-from typing import TypeVar
 
-Hook = TypeVar("Hook")
-
-
-def find_method_owner_with_mixin(
+def find_method_owner_with_mixin[Hook](
     instance: object, method_name: str, mixin: type[Hook]
 ) -> type[Hook] | None:
     """Return the class that implements an object's method, if that class directly inherits a mixin.

@@ -322,7 +322,7 @@ def read_json(path: Path) -> Any:
         return json.loads(text)
 
 
-def read_npy(path: Path) -> "NDArray[Any]":
+def read_npy(path: Path) -> NDArray[Any]:
     """Read the array of numbers in a .npy file.
 
     Raises:
@@ -342,7 +342,7 @@ def read_npy(path: Path) -> "NDArray[Any]":
     return array
 
 
-def read_npz(path: Path, *names: str) -> "dict[str, NDArray[Any]]":
+def read_npz(path: Path, *names: str) -> dict[str, NDArray[Any]]:
     """Read the named arrays of a .npz file, or all arrays if no names are given.
 
     Raises:
@@ -364,7 +364,7 @@ def read_npz(path: Path, *names: str) -> "dict[str, NDArray[Any]]":
         }
 
 
-def _require_nonempty_rows(loaded_value: Any) -> "NDArray[Any]":
+def _require_nonempty_rows(loaded_value: Any) -> NDArray[Any]:
     """Return a value loaded from a .npy or .npz file as an array, after a check of its shape.
 
     Raises:

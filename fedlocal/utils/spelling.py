@@ -3,8 +3,9 @@
 import re
 from collections.abc import Callable, Collection
 from functools import wraps
-from inspect import signature
-from typing import Any, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Protocol, overload
+
+from fedlocal.utils.signatures import read_signature
 
 # The stored word of each alias.
 STORED_SPELLINGS = {
@@ -19,12 +20,8 @@ ALIAS_PATTERN = re.compile(rf"\b({'|'.join(STORED_SPELLINGS)})\b")
 # The aliases of each decorated function or class; a user's subclass or wrapper is not listed.
 ACCEPTED_ALIASES: dict[object, list[str]] = {}
 
-P = ParamSpec("P")
-R = TypeVar("R", covariant=True)
-T = TypeVar("T")
 
-
-class _AliasedFunction(Protocol[P, R]):
+class _AliasedFunction[**P, R](Protocol):
     """The static type of a decorated function that accepts `optimizer=` as well as `optimiser=`."""
 
     @overload
@@ -33,7 +30,7 @@ class _AliasedFunction(Protocol[P, R]):
     def __call__(self, *args: P.args, **named: P.kwargs) -> R: ...
 
 
-def accept_aliases(function: Callable[P, R]) -> _AliasedFunction[P, R]:
+def accept_aliases[**P, R](function: Callable[P, R]) -> _AliasedFunction[P, R]:
     """Decorate a function so that it also accepts American spellings of its keyword arguments.
 
     For example, `optimizer=` is passed on as `optimiser=`. Giving both raises TypeError.
@@ -41,7 +38,7 @@ def accept_aliases(function: Callable[P, R]) -> _AliasedFunction[P, R]:
     aliases = [
         alias
         for alias in STORED_SPELLINGS
-        if STORED_SPELLINGS[alias] in signature(function).parameters
+        if STORED_SPELLINGS[alias] in read_signature(function).parameters
     ]
 
     @wraps(function)
@@ -56,7 +53,7 @@ def accept_aliases(function: Callable[P, R]) -> _AliasedFunction[P, R]:
     return call
 
 
-def accept_american_field_names(kind: type[T]) -> type[T]:
+def accept_american_field_names[T](kind: type[T]) -> type[T]:
     """Decorate a dataclass so that its constructor also accepts American spellings of its fields.
 
     For example, `optimizer=` sets the field `optimiser`.

@@ -28,7 +28,7 @@ class QuotientWeights(NamedTuple):
     min_divisor: Tensor
 
     @classmethod
-    def from_divisors(cls, weights: Tensor, divisors: Tensor) -> "QuotientWeights":
+    def from_divisors(cls, weights: Tensor, divisors: Tensor) -> QuotientWeights:
         """Combine the weights w [S] and the divisors d [S] of S rows."""
         unit = torch.where(divisors > 0, divisors, torch.inf).min()
         return cls(torch.where(divisors > 0, weights * (unit / divisors), 0.0), unit)

@@ -68,7 +68,7 @@ def test_other_methods_train_and_save_the_unwrapped_model(name, method, tmp_path
     result.save(tmp_path)
     before = deepcopy(task.model.state_dict())
     task.model.load_state_dict(load_file(tmp_path / "model.safetensors"))
-    assert not all(map(torch.equal, before.values(), task.model.state_dict().values()))
+    assert not all(map(torch.equal, before.values(), task.model.state_dict().values(), strict=True))
     row = result.history[-1]
     assert isfinite(row["test_loss"])
     assert (row["test_accuracy"] is None) == (name in ("vae", "detection"))

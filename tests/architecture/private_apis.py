@@ -297,6 +297,13 @@ def downloaded():
     )
 
 
+def check_crashes_are_silent():
+    from flwr.supernode import start_client_internal as node
+
+    assert "if messages or not active_tasks:" in inspect.getsource(node._push_messages)
+    assert [*inspect.signature(node._insert_message).parameters][:2] == ["msg", "reply_to"]
+
+
 def paced():
     from flwr.supernode import start_client_internal as node
 
@@ -568,6 +575,7 @@ CHECKS = {
     "flwr.supernode.start_client_internal.time": paced,
     "flwr.supernode.fleet_http_client.FleetHttpClient": uploaded,
     "flwr.supercore.corestate.sql_corestate.SqlCoreState": check_task_expiry,
+    "flwr.supernode.start_client_internal._push_messages": check_crashes_are_silent,
     "flwr.superlink.grid.HttpGrid": held_back,
     "hydra.core.utils.run_job": launching,
     "hydra.core.utils.JobReturn": returned,

@@ -92,7 +92,7 @@ def holds(folder: Path, right: tuple[Any, ...]) -> bool:
     """Whether the folder holds these results."""
     try:
         return results(folder) == right
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

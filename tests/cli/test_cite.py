@@ -7,11 +7,11 @@ import sys
 import unicodedata
 from importlib.metadata import version
 from pathlib import Path
-from pydoc import locate
 
 import bibtexparser
 import pytest
 import yaml
+from hydra.utils import get_object
 from pylatexenc.latex2text import LatexNodes2Text
 
 from fedlocal.cli.cite import cite, main, read_citable_option_targets
@@ -39,7 +39,7 @@ def parsed(*names: str) -> list:
 
 def sources(name: str) -> str:
     """The lines that name its papers, of its file or of the class of an attack or a loss."""
-    target = locate(TARGETS[name])
+    target = get_object(TARGETS[name])
     if "attacks" in target.__module__ or target.__module__.startswith("fedlocal.objective."):
         return plain(inspect.getdoc(target))
     text = Path(inspect.getfile(inspect.unwrap(target))).read_text()

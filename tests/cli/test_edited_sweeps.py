@@ -34,7 +34,7 @@ class Broken(fedlocal.Method):
         assert self.lr != 0.2
         return super().train(client, message)
 
-def net(input_shape, num_outputs, width=2):
+def net(input_shape: OnlyForTypeCheckers, num_outputs, width: int = 2) -> OnlyForTypeCheckers:
     return torch.nn.Sequential(
         torch.nn.Flatten(), torch.nn.Linear(64, width), torch.nn.Linear(width, num_outputs)
     )

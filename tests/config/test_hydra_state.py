@@ -10,6 +10,7 @@ from tests.released.stored import write_files
 
 TABLE = "dataset=csv dataset.path=files/patients.csv dataset.target=outcome K=2 rounds=1"
 APP = """
+from fedlocal.cli.lazy_help import allow_lazy_help
 import os
 from copy import deepcopy
 
@@ -72,7 +73,8 @@ def app(cfg):
     print("unchanged")
 
 
-app()
+with allow_lazy_help():
+    app()
 """
 OWN_COMPOSITION = """
 from hydra import compose, initialize_config_module

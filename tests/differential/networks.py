@@ -183,7 +183,7 @@ def draw_small_body(rng, shape):
             block = draw(rng, width)
             if 8 <= try_network(nn.Sequential(body, block), shape)[0].numel() <= 1200:
                 body.append(block)
-        except (RuntimeError, ValueError):
+        except RuntimeError, ValueError:
             # Plain PyTorch cannot train this block here.
             continue
     return body

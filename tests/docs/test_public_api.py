@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import fedlocal
+from fedlocal.utils.signatures import read_signature
 from tests.released import surface
 from tests.support.strategies_in_conf import NAMES, OF_FEDOPT, SETTINGS
 
@@ -151,7 +152,7 @@ def undocumented_arguments(function):
     """Return the parameters of a function that have no entry in its `Args:` section."""
     section = re.search(r"(?m)^Args:\n((?:    .*\n?)+)", inspect.getdoc(function) or "")
     entries = re.findall(r"(?m)^    \*{0,2}(\w+):\s+\S", section[1] if section else "")
-    return [name for name in inspect.signature(function).parameters if name not in entries]
+    return [name for name in read_signature(function).parameters if name not in entries]
 
 
 @pytest.mark.parametrize("package", DECLARED)

@@ -5,8 +5,6 @@ from flwr.app import Message, RecordDict
 from fedlocal.flower.inprocess import InProcessGrid
 from tests.support.flower.inprocess_counting import app_of, counted, counts, query, records
 
-UNAVAILABLE = 3
-
 
 def faulty(carry):
     return InProcessGrid(app_of(counted), 2, carry=carry)
@@ -70,8 +68,7 @@ def test_a_delayed_reply_can_be_pulled_when_it_has_come():
         assert grid.send_and_receive([early]) == []
         assert grid.send_and_receive([query(grid, 1)]) == []
         assert counts(grid.pull_messages([early.metadata.message_id])) == [1]
-        # Once its message has been given up, a reply is too late.
-        assert grid.pull_messages([early.metadata.message_id])[0].error.code == UNAVAILABLE
+        assert grid.pull_messages([early.metadata.message_id]) == []
 
 
 def test_a_delayed_message_is_as_it_was_when_it_was_sent():

@@ -46,7 +46,7 @@ def test_a_long_wait_takes_few_polls():
 
 def test_numbers_are_those_of_flower():
     ours = {name: code for name, code in vars(ErrorCode).items() if name.isupper()}
-    assert ours == {name: getattr(constant.ErrorCode, name) for name in ours} and len(ours) == 5
+    assert ours == {name: getattr(constant.ErrorCode, name) for name in ours} and len(ours) == 4
     assert SUPERLINK_NODE_ID == constant.SUPERLINK_NODE_ID
 
 

@@ -606,3 +606,16 @@ def test_a_folder_that_is_removed_during_a_run_is_not_made_again(cli, here, monk
     outcome = cli(*QUICK, "hydra.run.dir=run")
     assert outcome.code == 2 and outcome.err.count("\n") == 1
     assert "run cannot be written: it has been removed. Fix this" in outcome.err
+
+
+def test_other_data_after_an_upgrade_of_numpy_name_its_version(cli, monkeypatch):
+    given = "dataset=quadratic", "model=linear", "K=2", "lr=0.001", "checkpoint.keep=true"
+    assert cli(*given, "rounds=1", "hydra.run.dir=run").code == 0
+    origin = load_origin(Path("run"))
+    save_origin(
+        Path("run"),
+        origin._replace(versions=origin.versions | {"numpy": "2.0.0", "fedlocal": "0.10.0"}),
+    )
+    monkeypatch.setattr(np, "geomspace", lambda first, last, size: np.linspace(first, last, size))
+    line = cli("resume=run", "rounds=2").refused
+    assert "the data differ" in line and "NumPy 2.0.0 rounded generated data differently" in line

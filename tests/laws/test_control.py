@@ -144,7 +144,7 @@ def two_parabolas(gap: float) -> Problem:
     roots, slopes = np.array([1.0, 2.0]), np.array([gap, -gap])
     features = tuple(np.full((1, 1), root) for root in roots)
     targets = tuple(np.full((1, 1), -s / r) for s, r in zip(slopes, roots, strict=True))
-    gradients = tuple(map(linear_gradient, features, targets))
+    gradients = tuple(map(linear_gradient, features, targets, strict=True))
     return Problem(features, targets, np.array([3.0]), (1, 1), gradients)
 
 

@@ -16,6 +16,7 @@ import sys
 import tempfile
 import tomllib
 import warnings
+from annotationlib import Format
 from contextlib import chdir, redirect_stderr, redirect_stdout
 from importlib import import_module
 from io import StringIO
@@ -97,7 +98,7 @@ def find(name: str) -> Any:
     module, _, last = name.rpartition(".")
     try:
         return getattr(import_module(module), last) if module else import_module(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         try:
             return import_module(name)
         except ImportError:
@@ -119,8 +120,8 @@ def described(value: Any) -> dict[str, Any]:
 def parameters(value: Any) -> list[str] | None:
     """Return the names of parameters, with a `*` before those that are taken by name only."""
     try:
-        given = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError):
+        given = inspect.signature(value, annotation_format=Format.FORWARDREF).parameters.values()
+    except TypeError, ValueError:
         return None
     return [f"{'*' * (one.kind is one.KEYWORD_ONLY)}{one.name}" for one in given]
 

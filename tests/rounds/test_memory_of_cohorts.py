@@ -169,7 +169,7 @@ class Seen:
     def assert_unchanged(self):
         assert len(self.kept) >= 4
         for read, then in self.kept:
-            assert all(map(torch.equal, leaves(read()), leaves(then)))
+            assert all(map(torch.equal, leaves(read()), leaves(then), strict=True))
 
 
 def tensors_of(state):

@@ -293,7 +293,7 @@ def stacked_and_alone(make):
         return [simulation(replace(local_sgd(0.1, H), correction=make(n)), seed=n) for n in (1, 2)]
 
     outcomes, _ = stack([batched(sim) for sim in sims()])
-    return max(map(largest_difference, outcomes, alone(sims())))
+    return max(map(largest_difference, outcomes, alone(sims()), strict=True))
 
 
 @pytest.mark.extended

@@ -13,6 +13,7 @@ from functools import cache
 from io import StringIO
 from itertools import count
 from pathlib import Path
+from tempfile import TemporaryFile
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn
 
@@ -139,7 +140,8 @@ def _call(command: Function, arguments: tuple[str, ...]) -> int:
 
 
 def _start(command: Function, arguments: tuple[str, ...], first: Function) -> tuple[int, list[int]]:
-    streams = [os.memfd_create(name) for name in ("out", "err")]
+    with TemporaryFile() as out, TemporaryFile() as err:
+        streams = [os.dup(out.fileno()), os.dup(err.fileno())]
     with warnings.catch_warnings():
         # Other threads of this process hold no lock that a run takes.
         warnings.simplefilter("ignore", DeprecationWarning)

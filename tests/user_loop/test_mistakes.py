@@ -200,7 +200,7 @@ def test_the_loop_keeps_its_own_gradients(rank):
     Script().compute_gradients(model, optimizer, [0], 0)
     before = deepcopy([p.grad for p in model.parameters()])
     optimizer.step()
-    assert all(map(torch.equal, before, (p.grad for p in model.parameters())))
+    assert all(map(torch.equal, before, (p.grad for p in model.parameters()), strict=True))
 
 
 def test_steps_counted_per_micro_batch_warn(rank):

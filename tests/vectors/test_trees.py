@@ -45,7 +45,7 @@ def grow(shape, rows, seed=0):
 
 def same(a, b):
     if isinstance(a, tuple):
-        return type(a) is type(b) and len(a) == len(b) and all(map(same, a, b))
+        return type(a) is type(b) and len(a) == len(b) and all(map(same, a, b, strict=True))
     return a.dtype == b.dtype and torch.equal(a, b)
 
 

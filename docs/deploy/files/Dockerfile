@@ -1,7 +1,7 @@
 # Copy the coordinator's constraints.txt into a clone of the coordinator's commit, and run there:
 #   docker build -t fedlocal -f docs/deploy/files/Dockerfile .
 # The first line of constraints.txt names the version of Python.
-ARG PYTHON=3.11
+ARG PYTHON=3.14
 FROM python:${PYTHON}-slim
 ARG EXTRAS=tables,privacy
 # "cpu" installs torch without CUDA.

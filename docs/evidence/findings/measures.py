@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from functools import cache
-from inspect import signature
 from math import nan
 from statistics import fmean
 
@@ -14,6 +13,7 @@ from sklearn.metrics import log_loss
 from fedlocal.data import digits, quadratic
 from fedlocal.report.overrides import get_run_setting_text
 from fedlocal.report.runs import FinishedRun
+from fedlocal.utils.signatures import read_signature
 
 OBJECTIVE = "train_objective"
 
@@ -32,7 +32,7 @@ def measure_late_error(run: FinishedRun, runs: Sequence[FinishedRun]) -> float:
 def measure_quadratic_error(run: FinishedRun, runs: Sequence[FinishedRun]) -> float:
     """Return the mean loss above the minimum of `dataset=quadratic` in a run's second half."""
     settings = run.summary["config"]["dataset"]
-    problem = quadratic(**{key: settings[key] for key in signature(quadratic).parameters})
+    problem = quadratic(**{key: settings[key] for key in read_signature(quadratic).parameters})
     _, squared_residual, *_ = np.linalg.lstsq(problem.x_train.numpy(), problem.y_train.numpy())
     minimum = squared_residual.item() / (2 * len(problem.y_train))
     return average_tail(run, "train_loss", 1 / 2) - minimum
@@ -78,7 +78,7 @@ def solve_logistic(l2: float) -> float:
     inputs = torch.nn.functional.pad(data.x_train.double(), (0, 1), value=1).numpy()
     labels = data.y_train.numpy()
     solver = LogisticRegression(
-        C=1 / (l2 * len(labels)), fit_intercept=False, solver="newton-cg", tol=1e-10
+        alpha=l2 * len(labels), fit_intercept=False, solver="newton-cg", tol=1e-10
     )
     solver.fit(inputs, labels)
     return log_loss(labels, solver.predict_proba(inputs)) + l2 / 2 * np.sum(solver.coef_**2)

@@ -97,7 +97,7 @@ class Clients:
         check_client_indices_and_weights(self.chunks, len(self.counts), len(self.x))
 
     @classmethod
-    def of(cls, clients: Iterable[Any]) -> "Clients":
+    def of(cls, clients: Iterable[Any]) -> Clients:
         """Build `Clients` from the examples of each client.
 
         Args:

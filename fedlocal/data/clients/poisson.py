@@ -29,7 +29,7 @@ def draw_poisson_batches(
     sizes = np.bincount(step, minlength=steps)
     # Batches of nearly all rounds have this width, so that a step is traced once.
     usual_width = min(count, ceil(expected + 4 * sqrt(expected)))
-    order = _pad_batches(step, sampled, sizes, max(usual_width, sizes.max()))
+    order = _pad_batches(step, sampled, sizes, max(usual_width, int(sizes.max())))
     return example_indices[order], np.stack([sizes, np.full(steps, expected)], axis=1)
 
 

@@ -114,7 +114,7 @@ class CollatedStream(Stream):
 
     def iterate(self, requests: Sequence[BatchRequest]) -> Iterator[Any]:
         """Yield the batch of each request."""
-        return map(self._check_batch, requests, self.prefetcher.iterate(requests))
+        return map(self._check_batch, requests, self.prefetcher.iterate(requests), strict=False)
 
     def take_batch(self, request: BatchRequest) -> Any:
         """Return one batch, which the workers may have read ahead."""
@@ -213,7 +213,7 @@ class CollatedInputs(StreamedInputs):
     seeds: IntArray | None = None
 
     @staticmethod
-    def from_stream(stream: CollatedStream) -> "CollatedInputs":  # pyright: ignore[reportIncompatibleMethodOverride]
+    def from_stream(stream: CollatedStream) -> CollatedInputs:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return a CPU placeholder for all examples of a stream, without reading them."""
         return CollatedInputs.create(stream, np.arange(len(stream.targets)), torch.empty(0))
 

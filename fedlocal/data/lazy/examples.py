@@ -40,7 +40,7 @@ class BatchRequest(NamedTuple):
     rows: IntArray
     seeds: IntArray | None = None
 
-    def read_from(self, examples: "LazyExamples") -> Any:
+    def read_from(self, examples: LazyExamples) -> Any:
         """Read the batch, and collate it with the `collate` of the first example's dataset."""
         with examples.locate_examples(self) as places:
             source, row, _ = places[0]

@@ -55,7 +55,7 @@ class StreamedInputs(TensorWithoutMemory):
     rows: IntArray
 
     @staticmethod
-    def from_stream(stream: ExampleStream) -> "StreamedInputs":
+    def from_stream(stream: ExampleStream) -> StreamedInputs:
         """Return a lazy CPU tensor of the inputs of all examples in a stream."""
         return StreamedInputs.create(stream, np.arange(len(stream.targets)), stream.first_example.x)
 
@@ -70,7 +70,7 @@ class StreamedInputs(TensorWithoutMemory):
         view.rows = rows
         return view
 
-    def select_rows(self, rows: Any) -> "StreamedInputs":
+    def select_rows(self, rows: Any) -> StreamedInputs:
         """Return a lazy view of the given rows, without reading them."""
         return self.create(self.stream, self.rows[rows], self)
 

@@ -58,7 +58,7 @@ def _find_labels_without_loading(
         listed = getattr(dataset, "targets", getattr(dataset, "labels", None))
     try:
         labels = np.asarray(listed)
-    except (RuntimeError, TypeError, ValueError):
+    except RuntimeError, TypeError, ValueError:
         return None
     is_transformed = getattr(dataset, "target_transform", None) is not None
     if is_transformed or labels.dtype.kind not in "iu" or labels.shape != (len(dataset),):

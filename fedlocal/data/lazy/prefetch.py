@@ -6,6 +6,7 @@ A batch depends only on its request, so the number of workers changes no bit.
 import multiprocessing
 import os
 import pickle
+import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -36,7 +37,7 @@ log = get_logger(__name__)
 _DEFAULT_PREFETCH_FACTOR = 2
 # Transforms draw from the global generators, which all threads share.
 _LOCK = threading.RLock()
-_PREFETCHERS: "WeakSet[Prefetcher]" = WeakSet()
+_PREFETCHERS: WeakSet[Prefetcher] = WeakSet()
 
 
 @dataclass(eq=False)
@@ -260,14 +261,13 @@ def _claim_next_prefetch_task(
 
 
 def _choose_start_method() -> str:
-    """Return the multiprocessing start method ("fork", "spawn", ...) for data-loading workers.
+    """Return the multiprocessing start method for data-loading workers.
 
-    This is the current process's method. The platform's default is used if none is set, or if it is
-    a nonstandard one that a `DataLoader` cannot use, such as joblib's.
+    On Linux they are forked unless the program has chosen "spawn". Python's default, "forkserver",
+    would import torch again, and cannot send a transform that is a lambda.
     """
-    known = multiprocessing.get_all_start_methods()
-    chosen = multiprocessing.get_start_method(allow_none=True)
-    return chosen if chosen in known else known[0]
+    is_spawning = multiprocessing.get_start_method(allow_none=True) == "spawn"
+    return "fork" if sys.platform == "linux" and not is_spawning else "spawn"
 
 
 def _count_cores() -> int:

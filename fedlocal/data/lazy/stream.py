@@ -129,7 +129,7 @@ class ExampleStream(Stream):
 
     def iterate(self, requests: Sequence[BatchRequest]) -> Iterator[PairBatch]:
         """Yield the checked batch of each request."""
-        return map(self._check_batch, requests, self.prefetcher.iterate(requests))
+        return map(self._check_batch, requests, self.prefetcher.iterate(requests), strict=False)
 
     def iterate_blocks(self, rows: IntArray) -> Iterator[tuple[slice, PairBatch]]:
         """Read examples in blocks with fixed transform seeds; yield (slice of `rows`, batch)."""

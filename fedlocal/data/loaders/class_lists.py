@@ -149,6 +149,6 @@ def _read_parquet_classes(file: Path) -> dict[str, Sequence[str]]:
 
         features = json.loads(read_schema(file).metadata[b"huggingface"])["info"]["features"]
         return {key: one["names"] for key, one in features.items() if "names" in one}
-    except (ImportError, KeyError, TypeError, ValueError):
+    except ImportError, KeyError, TypeError, ValueError:
         # Another program has written the file, or it is no Parquet file despite its name.
         return {}

@@ -59,7 +59,7 @@ def check_identifier_columns(train_sets: Sequence[Any], eval_sets: Sequence[Any]
     train_sets, eval_sets = ([*filter(is_hf_dataset, sets)] for sets in (train_sets, eval_sets))
     try:
         columns = infer_column_selection(train_sets[0], "client 0")
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         # There is no table, or its ambiguous columns are reported when they are read.
         return
     names = list_tabular_feature_columns(train_sets[0], columns.target)

@@ -58,7 +58,7 @@ def load_hub_splits(
     _check_repo_name(repo)
     try:
         splits, commit = _load_splits_and_commit(repo, subset, revision, download)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         # A failed download leaves a part of the files.
         snapshot = None if download else _find_cached_snapshot(repo, revision)
         if snapshot is None:

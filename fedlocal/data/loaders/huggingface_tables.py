@@ -109,7 +109,7 @@ def _to_arrow_array(values: list[Any], column_name: str, folder: Path) -> Any:
 
     try:
         return pa.array(values, from_pandas=True)
-    except (pa.ArrowException, OverflowError):
+    except pa.ArrowException, OverflowError:
         log.warning(
             "%s: the column %s mixes types of values, and is read as text", folder, column_name
         )

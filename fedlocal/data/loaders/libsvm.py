@@ -170,7 +170,7 @@ def _locate_bad_line(files: list[Path], contents: list[bytes], num_features: int
     def is_refused(last: int) -> bool:
         try:
             _parse_texts([b"\n".join(text[: last + 1])], num_features)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return True
         return False
 

@@ -165,7 +165,7 @@ def _fit_numeric_columns(
         )
 
 
-def _count_distinct(sorted_values: NDArray[np.floating]) -> FloatArray:
+def _count_distinct(sorted_values: NDArray[np.floating]) -> NDArray[np.integer]:
     """Count the distinct values along the last axis, which must be sorted."""
     return 1 + (sorted_values[..., 1:] != sorted_values[..., :-1]).sum(axis=-1)
 

@@ -37,7 +37,7 @@ class Notation:
     units: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
-    def from_settings(cls, missing: Any = (), conversions: Any = (), units: Any = ()) -> "Notation":
+    def from_settings(cls, missing: Any = (), conversions: Any = (), units: Any = ()) -> Notation:
         """Build a notation from the user's settings or from stored fields.
 
         Raises:
@@ -50,13 +50,13 @@ class Notation:
             parse_conversion(text)
         return cls(parse_missing_codes(missing), texts, dict(units))
 
-    def __or__(self, other: "Notation") -> "Notation":
+    def __or__(self, other: Notation) -> Notation:
         """Return the union of two notations."""
         missing = tuple(dict.fromkeys(self.missing + other.missing))
         conversions = tuple(dict.fromkeys(self.conversions + other.conversions))
         return Notation(missing, conversions, {**self.units, **other.units})
 
-    def resolve_column_names(self, columns: list[str]) -> "Notation":
+    def resolve_column_names(self, columns: list[str]) -> Notation:
         """Return a copy whose column names are spelled as in the table's `columns`.
 
         Raises:

@@ -98,7 +98,9 @@ class Overview(NamedTuple):
                 table.append([f"and {len(keys) - MAX_PRINTED_LINES} more", *[""] * len(heads)])
         widths = [max(map(len, column)) for column in zip(*table, strict=True)]
         shown = [
-            "  ".join([first.ljust(widths[0]), *map(str.rjust, cells, widths[1:])]).rstrip()
+            "  ".join(
+                [first.ljust(widths[0]), *map(str.rjust, cells, widths[1:], strict=False)]
+            ).rstrip()
             for first, *cells in table
         ]
         if len(classes := self.target.classes or ()) == 2:

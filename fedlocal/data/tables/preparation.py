@@ -155,7 +155,7 @@ class Preparation:
         return json.dumps(stored, indent=1, ensure_ascii=False, default=vars) + "\n"
 
     @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> "Preparation":
+    def from_json(cls, stored: Mapping[str, Any]) -> Preparation:
         """Return the preprocessing that `to_json` has stored."""
         classes = stored["target"]["classes"]
         columns = tuple(map(column_rule_from_json, stored["columns"]))

@@ -118,7 +118,7 @@ class TableRows:
         """Name of the column to predict."""
         return str(self.roles.target)
 
-    def filter_rows(self, kept: NDArray[np.bool_], why: str) -> "TableRows":
+    def filter_rows(self, kept: NDArray[np.bool_], why: str) -> TableRows:
         """Return a copy with the rows in a mask, and record why the other rows were dropped."""
         if kept.all():
             return self

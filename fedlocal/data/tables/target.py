@@ -56,7 +56,7 @@ class Target:
             )
         return codes
 
-    def fit_scale(self, column: Column) -> "Target":
+    def fit_scale(self, column: Column) -> Target:
         """Return a regression target with the mean and std of `column`; classes are unchanged."""
         if self.classes is not None:
             return self
@@ -66,7 +66,7 @@ class Target:
             return Target(self.name, None, float(values[0]))
         return Target(self.name, None, float(values.mean()), float(values.std()))
 
-    def with_positive(self, positive: object) -> "Target":
+    def with_positive(self, positive: object) -> Target:
         """Return a binary target with this class as the positive one; None changes nothing.
 
         Raises:

@@ -61,7 +61,7 @@ def parse_conversion(text: str) -> Conversion:
         points = [(float(each[1]), float(each[3])) for each in matches if each]
         (a, b), (c, d) = points if len(points) > 1 else [(0.0, 0.0), *points]
         factor = (d - b) / (c - a)
-    except (ValueError, ZeroDivisionError):
+    except ValueError, ZeroDivisionError:
         # The factor 0 fails the check below.
         source = unit = ""
         factor = a = b = 0

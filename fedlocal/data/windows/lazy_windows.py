@@ -51,7 +51,7 @@ class LazyWindows(TensorWithoutMemory):
     _table: WindowTable
 
     @staticmethod
-    def _from_table(table: WindowTable, layout: Tensor | None = None) -> "LazyWindows":
+    def _from_table(table: WindowTable, layout: Tensor | None = None) -> LazyWindows:
         """Return a whole table, or its view with the shape, strides and offset of `layout`."""
         view = LazyWindows.from_layout(
             _create_meta_tensor(table) if layout is None else layout, table.device

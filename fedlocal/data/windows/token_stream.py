@@ -40,7 +40,7 @@ class Stamp(NamedTuple):
     changed: int
 
     @classmethod
-    def from_path(cls, path: Path) -> "Stamp":
+    def from_path(cls, path: Path) -> Stamp:
         """Read a file's current inode, size and timestamps."""
         stat = path.stat()
         return cls(stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)

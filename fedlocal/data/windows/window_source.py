@@ -73,7 +73,7 @@ class WindowSource:
     def __len__(self) -> int:
         return int(self._starts[-1]) if self.chosen is None else len(self.chosen)
 
-    def subset(self, rows: Rows) -> "WindowSource":
+    def subset(self, rows: Rows) -> WindowSource:
         """Return the table of some rows, without reading them."""
         subset = replace(self, chosen=rows if self.chosen is None else self.chosen[rows])
         # An evaluation takes a subset for each client, and there may be as many spans as clients.

@@ -192,7 +192,7 @@ def _load_split_record(file: Path) -> NDArray[Any] | None:
             np.load(raw) as archive,
         ):
             stored = {"format": int(archive["format"]), "rows": archive["rows"]}
-    except (FileRefused, OSError):
+    except FileRefused, OSError:
         return None
     record = upgrade("held_out", stored, file)["rows"]
     return record if record.dtype == RECORD_DTYPE and record.size else None

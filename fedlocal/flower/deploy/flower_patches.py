@@ -20,6 +20,10 @@ def patch_supernode(launcher: subprocess.Popen[bytes] | None) -> None:
         from fedlocal.flower.deploy.message_download import patch_message_download
 
         patch_message_download()
+    with skip_patch_if_target_is_gone("crashed tasks"):
+        from fedlocal.flower.deploy.crashed_tasks import patch_crashed_tasks
+
+        patch_crashed_tasks()
     with skip_patch_if_target_is_gone("outages behind a proxy"):
         from fedlocal.flower.deploy.connection_retries import patch_connection_retries
 

@@ -10,7 +10,6 @@ message late. This module uses undocumented parts of Flower
 import sys
 from collections.abc import Callable
 from functools import partial
-from inspect import signature
 from typing import Any
 
 from flwr.app import Message
@@ -21,9 +20,7 @@ from flwr.supernode import start_client_internal
 # A message without its content, and the tree of the objects that make up the content.
 _Received = tuple[Message, Any] | None
 # First pause before asking again for an object that the server is still storing. Flower's is 1 s.
-_BACKOFF: dict[str, Any] = (
-    {"initial_backoff": 0.2} if "initial_backoff" in signature(pull_objects).parameters else {}
-)
+_BACKOFF_SECONDS = 0.2
 
 
 def patch_message_download() -> None:
@@ -64,8 +61,12 @@ def _download_and_store(
         message_id = message.metadata.message_id
         objects = dict.fromkeys(part.object_id for part in iterate_object_tree(tree))
         try:
-            contents.update(pull_objects([*objects], partial(pull_object, run), **_BACKOFF))
-            confirm_message_received(run, message_id)
+            try:
+                pull = partial(pull_object, run)
+                contents.update(pull_objects([*objects], pull, initial_backoff=_BACKOFF_SECONDS))
+            finally:
+                # An unconfirmed message would come again, in place of all later ones.
+                confirm_message_received(run, message_id)
         # The end of the run is not an `Exception`; Flower catches and reports it.
         except Exception as error:
             print(f"failed to receive message {message_id}: {error}", file=sys.stderr, flush=True)

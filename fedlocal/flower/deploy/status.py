@@ -155,4 +155,4 @@ def _format_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     """Yield the rows as lines of text with left-aligned columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        yield "  ".join(map(str.ljust, row, widths)).rstrip()
+        yield "  ".join(map(str.ljust, row, widths, strict=False)).rstrip()

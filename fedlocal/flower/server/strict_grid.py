@@ -54,7 +54,6 @@ class StrictGrid:
         """Return the replies that have arrived."""
         requests = {one: self._open[one] for one in message_ids}
         replies = [*self._grid.pull_messages([*requests])]
-        # Flower reports an expired message as an error, which names no timeout.
         answered = {one.metadata.reply_to_message_id for one in replies if one.has_content()}
         for message_id, request in requests.items():
             if request.is_late and message_id not in answered:

@@ -112,7 +112,7 @@ class SharedEngine:
         try:
             if running is not None:
                 next(running.stages)
-        except (StopIteration, EngineError):
+        except StopIteration, EngineError:
             return None
         return running
 

@@ -48,7 +48,7 @@ class JobFolder:
     path: Path
 
     @classmethod
-    def from_context(cls, context: Context) -> "JobFolder":
+    def from_context(cls, context: Context) -> JobFolder:
         """Return the folder that the run config of a shared engine names."""
         return cls(Path(str(context.run_config[JOB_FOLDER_KEY])))
 

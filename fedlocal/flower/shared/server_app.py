@@ -29,7 +29,7 @@ class _RecordingGrid:
     def __init__(self, grid: Grid) -> None:
         self._grid = grid
         self._unanswered = set[str]()
-        # A message has expired, or its actor has raised an exception or died.
+        # An actor has raised an exception or died.
         self._has_errors = False
 
     def __getattr__(self, name: str) -> Any:

@@ -66,7 +66,7 @@ class StepSizeLog:
         grads = [1.0, 1.0 - self._mu * self.proximal_step_sum]
         previous = self._velocities[id(optimizer)][1] if self.has_stepped(optimizer) else [None] * 2
         velocities, directions = zip(
-            *map(advance_momentum, [group] * 2, previous, grads), strict=True
+            *map(advance_momentum, [group] * 2, previous, grads, strict=True), strict=True
         )
         self._velocities[id(optimizer)] = optimizer, [*velocities]
         self.learning_rates.append(lr)

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from hashlib import sha256
 from logging import getLogger
 from math import isfinite
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, MetricRecord, RecordDict
@@ -51,7 +51,7 @@ class RoundInstructions(NamedTuple):
         return ConfigRecord({**config} | {f"{RECORD}.{k}": v for k, v in values.items()})
 
     @classmethod
-    def from_content(cls, content: RecordDict) -> "RoundInstructions":
+    def from_content(cls, content: RecordDict) -> RoundInstructions:
         """Decode and validate the instructions in a message from the server.
 
         Raises:
@@ -104,7 +104,7 @@ class TrainingReport(NamedTuple):
         return ConfigRecord({**values, CHECKSUM: compute_checksum(values)})
 
     @classmethod
-    def from_content(cls, content: RecordDict) -> "TrainingReport":
+    def from_content(cls, content: RecordDict) -> TrainingReport:
         """Decode and validate the training report in a client's reply.
 
         Raises:
@@ -119,10 +119,9 @@ class TrainingReport(NamedTuple):
         return work
 
 
-Record = TypeVar("Record", RoundInstructions, TrainingReport)
-
-
-def _decode_checked_record(record_class: type[Record], values: Mapping[str, Any]) -> Record:
+def _decode_checked_record[Record: (RoundInstructions, TrainingReport)](
+    record_class: type[Record], values: Mapping[str, Any]
+) -> Record:
     """Verify the checksum of `values`, and build the named tuple `record_class` from them.
 
     Raises:

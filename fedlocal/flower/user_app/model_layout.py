@@ -26,7 +26,7 @@ class ModelLayout:
     tied: tuple[tuple[str, str], ...]
 
     @classmethod
-    def from_report(cls, arrays: ArrayRecord, report: TrainingReport) -> "ModelLayout":
+    def from_report(cls, arrays: ArrayRecord, report: TrainingReport) -> ModelLayout:
         """Return the layout of a model that a client has trained.
 
         Raises:

@@ -127,7 +127,7 @@ def _is_accumulation_exact(
         leaves(tuple(replace(exact, accumulate=parts).gradient(perturbed, local_parts, batch)))
         for parts in (1, 2)
     )
-    if all(map(are_close, accumulated, whole)):
+    if all(map(are_close, accumulated, whole, strict=False)):
         return True
     calls = list[tuple[Tensor, Tensor]]()
 

@@ -109,7 +109,7 @@ def detect_training_side_effects(
             )
     if len(present) and batch_sizes.min() < len(rows):
         smallest = present[batch_sizes.argmin()]
-        rows = select_first_examples(clients, smallest, batch_sizes.min())
+        rows = select_first_examples(clients, smallest, int(batch_sizes.min()))
         small = DryRun(
             set_train_mode(model, eval_modules),
             loss,

@@ -92,11 +92,11 @@ class DryRun:
         """A second batch size to try; with a task it keeps the parity, for collation in pairs."""
         return max(2, len(self.inputs) - (1 if self.task is None else 2))
 
-    def select(self, rows: slice) -> "DryRun":
+    def select(self, rows: slice) -> DryRun:
         """Return a dry run that is restricted to these examples."""
         return replace(self, inputs=self.inputs[rows], targets=self.targets[rows])
 
-    def split(self, size: int) -> list["DryRun"]:
+    def split(self, size: int) -> list[DryRun]:
         """Split into dry runs of at most `size` examples that together cover all examples."""
         return [*map(self.select, make_equal_size_batch_slices(len(self.inputs), size))]
 

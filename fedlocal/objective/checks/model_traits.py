@@ -203,7 +203,9 @@ def _check_repeatable(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> No
     first, second, _, third = (
         _rerun_with_initial_buffers(each, initial_tensors) for each in batches
     )
-    if all(all(map(are_identical, first[:2], again[:2])) for again in (second, third)):
+    if all(
+        all(map(are_identical, first[:2], again[:2], strict=False)) for again in (second, third)
+    ):
         return
     if dry_run.inputs.is_cpu or not has_only_rounding_noise(
         (first.output.detach(), first.loss.detach()),

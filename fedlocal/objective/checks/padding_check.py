@@ -144,4 +144,4 @@ def _is_padded_gradient_exact(
     unpadded = batch._replace(indices=batch.indices[:num_real], mask=())
     plain = full.gradient(x + noise, local_parts, unpadded)
     finite = all(bool(part.isfinite().all()) for part in leaves(tuple(plain)))
-    return finite and all(map(are_close, leaves(tuple(padded)), leaves(tuple(plain))))
+    return finite and all(map(are_close, leaves(tuple(padded)), leaves(tuple(plain)), strict=False))

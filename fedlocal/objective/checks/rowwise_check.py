@@ -70,7 +70,7 @@ def is_output_batch_independent(
         # A batch of another size fails, or its output has another number of dimensions.
         return False
     expected = [split_outputs[: len(outputs)] for outputs in batch_outputs]
-    if all(map(are_close, expected, batch_outputs)):
+    if all(map(are_close, expected, batch_outputs, strict=False)):
         return True
     if len(small_batch) < 2:
         return False

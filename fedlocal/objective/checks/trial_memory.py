@@ -3,15 +3,11 @@
 import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from fedlocal.utils.memory import is_out_of_memory
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
-
-_Result = TypeVar("_Result")
-_Fallback = TypeVar("_Fallback")
 
 
 def compute_gradient_check_batch_limit(batch_size: int) -> int:
@@ -41,9 +37,9 @@ def make_equal_size_batch_slices(num_examples: int, batch_size: int) -> list[sli
     return [slice(start, start + batch_size) for start in (*range(0, last, batch_size), last)]
 
 
-def retry_with_smaller_batches(
-    run_with_batch_size: Callable[[int], _Result], initial_batch_size: int, min_batch_size: int = 1
-) -> _Result:
+def retry_with_smaller_batches[Result](
+    run_with_batch_size: Callable[[int], Result], initial_batch_size: int, min_batch_size: int = 1
+) -> Result:
     """Return the result of `run_with_batch_size`; retry with a smaller batch when out of memory.
 
     The first batch size is `initial_batch_size`. The retries use decreasing powers of two, down to
@@ -73,13 +69,13 @@ def retry_with_smaller_batches(
     raise MemoryError(shortage)
 
 
-def run_check_or_skip_on_oom(
+def run_check_or_skip_on_oom[Result, Fallback](
     subject: str,
-    trial: Callable[[int], _Result],
+    trial: Callable[[int], Result],
     size: int = 1,
     least: int = 1,
-    fallback: _Fallback = None,
-) -> _Result | _Fallback:
+    fallback: Fallback = None,
+) -> Result | Fallback:
     """Run a check, with smaller batches when out of memory; if none fits, warn and skip it.
 
     Args:

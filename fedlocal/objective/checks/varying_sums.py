@@ -50,7 +50,7 @@ def has_only_rounding_noise(
     for _ in range(_PAIRS - 1):
         before = last
         last = call_pair()
-        for distances in map(_compute_relative_errors, before, last):
+        for distances in map(_compute_relative_errors, before, last, strict=False):
             noise = noise.maximum(distances)
         gaps.append(_compute_relative_errors(*last))
     drift = _compute_relative_errors(first[0], last[0])
@@ -75,7 +75,7 @@ def _compute_relative_errors(a: _Outcome, b: _Outcome) -> Tensor:
 
     For scalar tensors the denominator is at least 1.
     """
-    return torch.tensor([*map(_compute_relative_error, a, b)])
+    return torch.tensor([*map(_compute_relative_error, a, b, strict=False)])
 
 
 def _compute_relative_error(a: Tensor, b: Tensor) -> float:

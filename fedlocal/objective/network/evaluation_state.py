@@ -34,8 +34,8 @@ _PERTURBATION = 0.02
 
 
 def ensure_stateless_evaluation(
-    objective: "Objective", x: Tensor, local_parts: LocalParts, inputs: Tensor
-) -> "Objective":
+    objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor
+) -> Objective:
     """Return an objective whose outputs in eval mode do not depend on earlier calls.
 
     If a test call shows that the model keeps state between calls, the result copies the model for
@@ -160,7 +160,7 @@ def check_eval_keeps_frozen_weights(model: nn.Module) -> None:
 
 @torch.no_grad()
 def _is_stateless_in_eval_mode(
-    objective: "Objective", x: Tensor, local_parts: LocalParts, inputs: Tensor
+    objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor
 ) -> bool:
     """Test whether a model's output in eval mode is unaffected by earlier calls.
 

@@ -166,7 +166,12 @@ def are_identical(a: Tensor, b: Tensor) -> bool:
     """Return whether two tensors have the same shape and values, treating NaNs as equal."""
     if a.layout != torch.strided:
         return all(
-            map(are_identical, get_sparse_indices_and_values(a), get_sparse_indices_and_values(b))
+            map(
+                are_identical,
+                get_sparse_indices_and_values(a),
+                get_sparse_indices_and_values(b),
+                strict=False,
+            )
         )
     return a.shape == b.shape and torch.allclose(
         a.detach(), b.detach().to(a.dtype), rtol=0, atol=0, equal_nan=True

@@ -140,7 +140,7 @@ def _call_and_detect_rng_use(
     devices = {torch.device("cpu"), device}
     before = [_get_rng_state(each) for each in devices]
     outcome = function(*args, **kwargs)
-    return outcome, not all(map(torch.equal, before, map(_get_rng_state, devices)))
+    return outcome, not all(map(torch.equal, before, map(_get_rng_state, devices), strict=True))
 
 
 def raise_explicit_generator_error(function: Any) -> None:

@@ -42,7 +42,7 @@ class Decision:
         threshold = PROBABILITY_THRESHOLD if self.scoring.outputs == "probabilities" else 0.0
         return PredictionRule(self.axis, threshold, self.scoring.ignore_index, self.lowest)
 
-    def add_conflict(self, warning: str) -> "Decision":
+    def add_conflict(self, warning: str) -> Decision:
         """Return a copy with a warning appended to `conflicts`."""
         return replace(self, conflicts=(*self.conflicts, warning))
 

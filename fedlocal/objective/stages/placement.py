@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -34,8 +33,6 @@ log = get_logger(__name__)
 # From this parameter count on, a run warns that its dry runs on a CPU are slow.
 _SLOW_TO_CHECK = 200_000_000
 
-_Result = TypeVar("_Result")
-
 
 @dataclass(frozen=True)
 class PlacedModel:
@@ -61,7 +58,7 @@ class PlacedModel:
     sizes: DryRunBatchSizes
     frozen_checksums: dict[str, int]
 
-    def run_check(self, subject: str, check: Callable[[int], _Result]) -> _Result | None:
+    def run_check[Result](self, subject: str, check: Callable[[int], Result]) -> Result | None:
         """Run a check with the largest batch size that fits; warn and return None if none does."""
         return run_check_or_skip_on_oom(subject, check, self.sizes.gradient, self.sizes.least)
 

@@ -108,7 +108,7 @@ def accumulate_gradients(
     total = compute_weighted(*first)
     for part in others:
         total = tree_map(torch.add, total, compute_weighted(*part))
-    return unflatten_like(total, map(Tensor.to, leaves(total), dtypes))
+    return unflatten_like(total, map(Tensor.to, leaves(total), dtypes, strict=True))
 
 
 def split_evenly(count: int, parts: int) -> Iterator[slice]:

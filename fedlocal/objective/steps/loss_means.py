@@ -1,6 +1,5 @@
 """Find the numbers of targets by which a loss divides, even if a model computes it itself."""
 
-from inspect import signature
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -9,6 +8,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from fedlocal.utils.errors import HookError
+from fedlocal.utils.signatures import read_signature
 
 _DIVISIONS = ("div", "div_", "divide", "true_divide", "__truediv__", "__itruediv__")
 # Functions that keep a divisor from being 0, and conversions of their results.
@@ -104,7 +104,7 @@ class LossDivisorTracker(TorchFunctionMode):
                 return args[1]
             return 0 if args[1] in self._guarded_zeros else args[1].detach()
         if func in (F.cross_entropy, F.nll_loss) and reduction == "mean":
-            return _sum_target_weights(signature(func).bind(*args, **kwargs).arguments)
+            return _sum_target_weights(read_signature(func).bind(*args, **kwargs).arguments)
         if name == "nanmean":
             return (~args[0].isnan()).sum()
         if func is F.ctc_loss and reduction == "mean":

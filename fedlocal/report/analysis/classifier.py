@@ -47,7 +47,7 @@ class LabeledPredictions(NamedTuple):
     @property
     def has_both_classes(self) -> bool:
         """True if the predictions are defined, the task is binary and both classes occur."""
-        return self.is_defined and len(self.logit) > 0 and 0 < self.target.mean() < 1
+        return self.is_defined and len(self.logit) > 0 and 0 < float(self.target.mean()) < 1
 
     def compute_score(self, name: str) -> float:
         """Compute the metric `name`, one of `SCORES`; nan where it is undefined."""

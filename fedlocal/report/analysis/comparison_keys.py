@@ -71,7 +71,9 @@ class ComparisonKeys(NamedTuple):
             {value: rank for rank, value in enumerate(dict.fromkeys(key_values))}
             for key_values in values_by_key
         ]
-        order = sorted(by_condition, key=lambda values: [*map(getitem, ranks, values)])
+        order = sorted(
+            by_condition, key=lambda values: [*map(getitem, ranks, values, strict=False)]
+        )
         return [by_condition[values] for values in order]
 
 

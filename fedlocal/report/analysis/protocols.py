@@ -177,7 +177,7 @@ def _read_ledger_column(run: FinishedRun, name: str) -> IntArray:
         ):
             columns = {"format": int(ledger.get("format", 1)), name: ledger[name]}
             return upgrade("ledger", columns, path)[name]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return np.zeros(0, np.int64)
 
 

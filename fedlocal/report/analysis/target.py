@@ -36,7 +36,7 @@ class MetricTarget(float):
     sign: int
 
     @classmethod
-    def from_metric(cls, value: float, metric: str, sign: int) -> "MetricTarget":
+    def from_metric(cls, value: float, metric: str, sign: int) -> MetricTarget:
         """Create a target from its value, its metric's name and the metric's direction."""
         target = cls(value)
         target.metric = metric

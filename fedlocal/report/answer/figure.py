@@ -17,7 +17,7 @@ TARGET_FIGURE = "target.png"
 WIDTH_INCHES = 9.5
 
 
-def render_target_figure(report: Report) -> "Figure | None":
+def render_target_figure(report: Report) -> Figure | None:
     """Draw the curves and the target, with a panel for each condition; None without curves."""
     assert report.target is not None
     metric = get_target_metric(report.target, report.groups)

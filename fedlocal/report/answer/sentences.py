@@ -116,7 +116,10 @@ def _compute_earliest_seconds(entry: Entry, metric: str) -> float:
             position -= 1
         return run.history[position]
 
-    return fmean(row["sim_seconds"] for row in map(find_earliest_row, entry.group.runs, entry.rows))
+    return fmean(
+        row["sim_seconds"]
+        for row in map(find_earliest_row, entry.group.runs, entry.rows, strict=False)
+    )
 
 
 def _has_ended_sooner(entry: Entry, winner: Entry) -> bool:

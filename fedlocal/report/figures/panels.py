@@ -101,7 +101,7 @@ def draw_panels(
     return notes
 
 
-def render_figure(plot: Plot, options: FigureOptions = DEFAULT_FIGURE_OPTIONS) -> "Figure":
+def render_figure(plot: Plot, options: FigureOptions = DEFAULT_FIGURE_OPTIONS) -> Figure:
     """Render a plot as a matplotlib figure whose panels share their axes.
 
     An axis is logarithmic if its values span a wide range, such as the bytes sent with and without
@@ -110,9 +110,7 @@ def render_figure(plot: Plot, options: FigureOptions = DEFAULT_FIGURE_OPTIONS) -
     return _build_figure(plot, options, for_paper=False)[0]
 
 
-def _build_figure(
-    plot: Plot, options: FigureOptions, for_paper: bool
-) -> tuple["Figure", list[str]]:
+def _build_figure(plot: Plot, options: FigureOptions, for_paper: bool) -> tuple[Figure, list[str]]:
     """Draw a plot in a font size that suits the figure's width; return (figure, caption texts).
 
     With `for_paper`, lines are styled for print and the caption is not drawn into the figure.
@@ -125,7 +123,7 @@ def _build_figure(
 
 def _draw_panels_and_legend(
     plot: Plot, options: FigureOptions, for_paper: bool
-) -> tuple["Figure", list[str]]:
+) -> tuple[Figure, list[str]]:
     """Draw the panels, curves and legend; return (figure, caption sentences).
 
     With `for_paper`, lines are styled for print and the caption is not drawn into the figure.

@@ -20,7 +20,7 @@ def read_hydra_yaml(folder: Path, name: Literal["config", "hydra", "overrides"])
     path = folder / HYDRA_RECORDS / f"{name}.yaml"
     try:
         record = upgrade("hydra", {name: yaml.load(read_text(path), _LOADER)}, path)[name]
-    except (OSError, ValueError, yaml.YAMLError):
+    except OSError, ValueError, yaml.YAMLError:
         return None
     if name == "overrides":
         return [*map(str, record)] if isinstance(record, list) else None

@@ -60,7 +60,7 @@ class PaperTable(NamedTuple):
     result_column_count: int = 1
     heading_paths: Sequence[HeadingPath] = ()
 
-    def add_notes(self, notes: Sequence[str]) -> "PaperTable":
+    def add_notes(self, notes: Sequence[str]) -> PaperTable:
         """Return the table with further notes, except those on a mark that it does not have."""
         return self._replace(notes=[*self.notes, *drop_unused_notes(notes, self.texts)])
 

@@ -59,13 +59,13 @@ def mark_means(
     return [text and text + mark for text, mark in zip(texts, marks, strict=True)], is_bold
 
 
-def explain_daggers(texts: "pd.DataFrame") -> list[str]:
+def explain_daggers(texts: pd.DataFrame) -> list[str]:
     """Return the note on daggers if a table has any."""
     has_dagger = any(text.endswith(DAGGER) for text in texts.to_numpy().flat)
     return [DAGGER_NOTE] if has_dagger else []
 
 
-def drop_unused_notes(notes: Sequence[str], texts: "pd.DataFrame") -> list[str]:
+def drop_unused_notes(notes: Sequence[str], texts: pd.DataFrame) -> list[str]:
     """Return the notes of a table, without that on grown losses if no cell has its mark."""
     has_mark = any(text.endswith(GROWTH_MARK) for text in texts.to_numpy().flat)
     return [note for note in notes if has_mark or not note.startswith(f"{GROWTH_MARK.strip()}:")]

@@ -172,7 +172,7 @@ def mark_grown_losses(texts: pd.DataFrame, runs: Sequence[FinishedRun]) -> pd.Da
     """Return a table of runs with a mark on each loss that has grown."""
     marks = [choose_growth_mark([run]) for run in runs]
     losses = [key for key in ("train_loss", "local_loss") if key in texts]
-    return texts.assign(**{key: [*map(add, texts[key], marks)] for key in losses})
+    return texts.assign(**{key: [*map(add, texts[key], marks, strict=True)] for key in losses})
 
 
 def format_table(table: pd.DataFrame) -> pd.DataFrame:
@@ -302,8 +302,8 @@ def to_latex(
         cells = cells.where(~bold, "\\textbf{" + cells + "}")
     paths = [()] * (len(table.columns) - len(heading_paths)) + [*heading_paths]
     headings = [path[-1] if path else str(name) for name, path in zip(table, paths, strict=True)]
-    widths = [*map(_measure_column, headings, (texts for _, texts in table.items()))]
-    wrapped = map(_wrap_heading, headings, widths, alignments)
+    widths = [*map(_measure_column, headings, (texts for _, texts in table.items()), strict=True)]
+    wrapped = map(_wrap_heading, headings, widths, alignments, strict=True)
     heads = [*(wrapped if for_print else map(escape_latex, headings))]
     parts = split_wide_table(paths, widths) if heading_paths else [[*range(len(paths))]]
     lines = list[str]()

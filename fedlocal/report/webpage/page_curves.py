@@ -76,7 +76,7 @@ def build_line_styles(
         name = styles.format_label(style) or group.label
         return CurveStyle(name, PALETTE[style.color % COLOR_COUNT], dashes, width, panel)
 
-    return [*map(build_line, groups, styles.line_styles)]
+    return [*map(build_line, groups, styles.line_styles, strict=False)]
 
 
 def list_legend_entries(lines: list[CurveStyle]) -> list[CurveStyle]:

@@ -109,7 +109,7 @@ def _tabulate_displayed_groups(report: Report) -> pd.DataFrame:
     return pd.DataFrame(rows, dtype=object)
 
 
-def _render_with_bold(style: "Styler", is_bold: pd.DataFrame) -> str:
+def _render_with_bold(style: Styler, is_bold: pd.DataFrame) -> str:
     css = is_bold.map({True: "font-weight: bold", False: ""}.get).to_numpy()
     return style.apply(lambda _: css, axis=None).to_html()
 
@@ -229,7 +229,7 @@ def render_heat_map_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
     }
 
 
-def _style_table(texts: pd.DataFrame, headings: list[str], table_id: str) -> "Styler":
+def _style_table(texts: pd.DataFrame, headings: list[str], table_id: str) -> Styler:
     """Return a pandas Styler that escapes the texts and right-aligns numeric columns."""
     texts = texts.set_axis(range(len(headings)), axis="columns")
     # Numbers do not wrap, except under the page's print style.
@@ -268,7 +268,7 @@ def _format_costs_to_target(rows: list[dict[str, Any]], cost_name: str) -> list[
             return "unknown" if row[cost_name] is None else number
         return {None: "", 0: "-"}.get(row["reached"], f"{row['reached']} of {row['n']}")
 
-    return [*map(format_cost, rows, numbers)]
+    return [*map(format_cost, rows, numbers, strict=False)]
 
 
 def _render_heat_maps(

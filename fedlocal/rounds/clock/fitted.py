@@ -83,7 +83,7 @@ class FittedClock(Clock):
                 raise ValueError(f"{name} must be a finite time >= 0, got {seconds!r}")
         super().__post_init__()
 
-    def bind(self, workload: Workload) -> "FittedClock":
+    def bind(self, workload: Workload) -> FittedClock:
         """Return a copy that times this workload; raise ValueError if the fit does not cover it."""
         for name in ("model", "batch_size"):
             if getattr(workload, name) != getattr(self, name):
@@ -108,11 +108,11 @@ class FittedClock(Clock):
             f" the same time for those of {workload.step} with K={workload.clients}"
         )
 
-    def on_batches(self, examples: IntArray, batch_size: int | None) -> "FittedClock":
+    def on_batches(self, examples: IntArray, batch_size: int | None) -> FittedClock:
         """Return this clock, whose steps were measured with the run's batch size."""
         return self
 
-    def charge_gradients(self, count: float) -> "FittedClock":
+    def charge_gradients(self, count: float) -> FittedClock:
         """Return this clock, whose steps were measured with all of their gradients."""
         return self
 

@@ -40,7 +40,7 @@ class Trace(Law):
             )
 
     @classmethod
-    def of(cls, table: ArrayLike) -> "Trace":
+    def of(cls, table: ArrayLike) -> Trace:
         """Create a trace from a table of step times, [rounds, clients].
 
         Raises:

@@ -8,7 +8,6 @@ from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
-from inspect import signature
 from itertools import product
 from math import isnan, nan
 from typing import Any
@@ -22,6 +21,7 @@ from fedlocal.rounds.directions import find_metric_direction
 from fedlocal.rounds.model_metric import ModelMetric
 from fedlocal.utils.device import to_float64
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.signatures import read_signature
 
 log = get_logger(__name__)
 
@@ -446,7 +446,7 @@ def _check_metric(name: str, metric: Any) -> None:
     if not callable(metric):
         raise ValueError(f"metrics: {name} is {metric!r}; it must be {ACCEPTED_METRIC_FORMS}")
     try:
-        signature(metric).bind(nan, nan)
+        read_signature(metric).bind(nan, nan)
     except TypeError as error:
         form = (
             "a function (model, batches)"

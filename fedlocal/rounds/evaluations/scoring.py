@@ -42,6 +42,7 @@ from fedlocal.rounds.evaluations.model_outputs import (
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.device import to_float64
+from fedlocal.utils.row_indices import Rows
 from fedlocal.vectors.rng import Purpose, create_generator
 
 
@@ -91,7 +92,7 @@ class Evaluate:
         check_integer("evaluate.client_limit", self.client_limit, 0, "; 0 evaluates all clients")
         check_integer("evaluate.fine_tune_steps", self.fine_tune_steps, 0)
 
-    def subset(self, x: Tensor, y: Tensor, held: IntArray, seed: int) -> "Examples":
+    def subset(self, x: Tensor, y: Tensor, held: Rows, seed: int) -> Examples:
         """Select the examples for the train loss; `held` indexes the clients' rows of x and y."""
         held = sample_train_loss_examples(self, held, seed)
         if len(held) == len(x):

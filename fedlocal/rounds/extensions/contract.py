@@ -198,7 +198,7 @@ class CheckedHook:
                     numbers[name] = None
                 else:
                     numbers[name] = int(value) if isinstance(value, Integral) else float(value)
-            except (TypeError, ValueError, RuntimeError):
+            except TypeError, ValueError, RuntimeError:
                 self._raise_hook_error(
                     f"gave {type(value).__name__} for the column {name}, not a number"
                 )

@@ -65,12 +65,12 @@ class Privacy(ABC):
             ValueError: The strategy has no private version.
         """
 
-    def applied(self, sim: "Simulation") -> "Simulation":
+    def applied(self, sim: Simulation) -> Simulation:
         """Apply the mechanism outside the strategy, as to the gradients; return the new run."""
         return sim
 
     @abstractmethod
-    def check(self, sim: "Simulation") -> None:
+    def check(self, sim: Simulation) -> None:
         """Raise ValueError if another setting of the run invalidates the privacy guarantee."""
 
 

@@ -69,7 +69,7 @@ def check_no_gradient_or_loss_readers(strategy: Strategy) -> None:
         _reject_unaccounted_leak(f"sampling={sampling}", "what clients report", "sampling=poisson")
 
 
-def check_no_unaccounted_leaks(sim: "Simulation") -> None:
+def check_no_unaccounted_leaks(sim: Simulation) -> None:
     """Raise ValueError if a run reveals more about clients than client-level DP accounts for.
 
     Only the noisy sum of clipped updates is accounted for. So clients may not upload optimizer
@@ -117,7 +117,7 @@ def check_no_unaccounted_leaks(sim: "Simulation") -> None:
     check_no_stopping_on_client_data(sim)
 
 
-def check_no_stopping_on_client_data(sim: "Simulation") -> None:
+def check_no_stopping_on_client_data(sim: Simulation) -> None:
     """Raise ValueError if a private run stops, or picks its best round, by a metric of the clients.
 
     That choice would leak client data. Only test metrics, validation metrics and epsilon are
@@ -154,7 +154,7 @@ def check_full_rank_adapters(strategy: Strategy) -> None:
         )
 
 
-def check_one_gradient_per_step(sim: "Simulation") -> None:
+def check_one_gradient_per_step(sim: Simulation) -> None:
     """Raise ValueError unless clients use their data only for one noisy gradient per local step.
 
     DP-SGD accounts for nothing else, such as full-batch gradients or a second gradient in a step.
@@ -195,7 +195,7 @@ def check_one_gradient_per_step(sim: "Simulation") -> None:
         )
 
 
-def _count_step_gradients(sim: "Simulation") -> int:
+def _count_step_gradients(sim: Simulation) -> int:
     """Return how many gradients of a mini-batch the strategy reads in a local step."""
     points: list[Tensor] = []
 

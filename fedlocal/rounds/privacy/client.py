@@ -65,7 +65,7 @@ class NoisySum(GaussianNoise):
         account = self.account(cohorts, strategy, rounds, self.facts())
         return PrivateMethod(strategy.beside(self.mean(cohorts, account.noise), None), account)
 
-    def check(self, sim: "Simulation") -> None:
+    def check(self, sim: Simulation) -> None:
         check_no_unaccounted_leaks(sim)
         assert sim.account is not None
         expected = sim.account.cohorts.expected

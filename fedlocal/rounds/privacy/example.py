@@ -116,7 +116,7 @@ def find_max_epsilon_candidates(
             yield float(sampling_rates[client]), max_steps
 
 
-def build_dp_sgd_accounting_inputs(sim: "Simulation") -> LocalBatches:
+def build_dp_sgd_accounting_inputs(sim: Simulation) -> LocalBatches:
     """Build the sampling rates and step counts that the DP-SGD accounting needs.
 
     Clients that were sampled count as if they had taken all of their steps. With varying
@@ -154,7 +154,7 @@ def build_dp_sgd_accounting_inputs(sim: "Simulation") -> LocalBatches:
     )
 
 
-def count_private_examples(sim: "Simulation") -> IntArray:
+def count_private_examples(sim: Simulation) -> IntArray:
     """Return the number of examples that DP-SGD protects at each client.
 
     If the server also trains on private examples, their number is appended as a last entry.
@@ -195,7 +195,7 @@ class ExamplePrivacy(GaussianNoise):
         check_no_gradient_or_loss_readers(strategy)
         return PrivateMethod(strategy, None)
 
-    def applied(self, sim: "Simulation") -> "Simulation":
+    def applied(self, sim: Simulation) -> Simulation:
         mixing = sim.strategy.mixing
         public = isinstance(mixing, FLTrust) and mixing.public
         server = None if public else sim.find(ServerTraining)
@@ -224,14 +224,14 @@ class ExamplePrivacy(GaussianNoise):
         private = PrivateGradients(float(self.clip), account.noise, has_float64(sim.start.device))
         return replace(sim, objective=replace(sim.objective, private=private), account=account)
 
-    def check(self, sim: "Simulation") -> None:
+    def check(self, sim: Simulation) -> None:
         check_one_gradient_per_step(sim)
         check_per_example_gradients(sim)
         check_no_stopping_on_client_data(sim)
 
 
 def _create_site_accountant(
-    privacy: ExamplePrivacy, sim: "Simulation", report_entries: dict[str, Any]
+    privacy: ExamplePrivacy, sim: Simulation, report_entries: dict[str, Any]
 ) -> SiteAccount:
     """Create the DP-SGD accountant of a deployment whose sites (remote clients) hold the data.
 

@@ -55,7 +55,7 @@ class EpochsOfCohorts(CohortsOfOneSize):
 
     def curve(self, noise: float, delta: float) -> EpsilonCurve:
         return lambda rounds: compute_gaussian_epsilon(
-            noise, self.sums.count_after(rounds).max(), delta
+            noise, int(self.sums.count_after(rounds).max()), delta
         )
 
     @cached_property
@@ -132,7 +132,7 @@ class TreePrivacy(NoisySum):
             epoch=cohorts.epoch,
         )
 
-    def check(self, sim: "Simulation") -> None:
+    def check(self, sim: Simulation) -> None:
         super().check(sim)
         if (availability := get_availability(sim)) != Availability():
             raise ValueError(

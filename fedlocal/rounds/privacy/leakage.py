@@ -47,7 +47,7 @@ def build_infinite_privacy_cost(statistic_names: Sequence[str]) -> PrivacyCost:
     return PrivacyCost(description, inf, _REMEDIES.get(description, remedy))
 
 
-def list_preprocessing_privacy_costs(sim: "Simulation") -> Iterator[PrivacyCost]:
+def list_preprocessing_privacy_costs(sim: Simulation) -> Iterator[PrivacyCost]:
     """Yield the privacy costs of preprocessing statistics and of the loss's class weights.
 
     Both count only if they were computed from the clients' examples. As they get no noise, their
@@ -76,7 +76,7 @@ def list_copy_privacy_costs(clients: Clients) -> Iterator[PrivacyCost]:
 
 
 def list_tuning_privacy_costs(
-    sim: "Simulation", is_of_clients: Mapping[str, bool]
+    sim: Simulation, is_of_clients: Mapping[str, bool]
 ) -> Iterator[PrivacyCost]:
     """Yield a privacy cost for each decision that may depend on metrics of the clients' data.
 
@@ -125,8 +125,8 @@ def _list_step_rule_privacy_costs(period: Period) -> Iterator[PrivacyCost]:
 
 
 def add_privacy_costs(
-    sim: "Simulation", costs: Iterable[PrivacyCost], assumes_public: bool
-) -> "Simulation":
+    sim: Simulation, costs: Iterable[PrivacyCost], assumes_public: bool
+) -> Simulation:
     """Return the run with these costs in its account; `assumes_public` drops the unverified."""
     if (account := sim.account) is None:
         return sim
@@ -141,7 +141,7 @@ def add_privacy_costs(
     return replace(sim, account=replace(account, learnt=(*learnt,), facts=facts))
 
 
-def warn_of_privacy_costs(sim: "Simulation") -> None:
+def warn_of_privacy_costs(sim: Simulation) -> None:
     """Log a warning for each privacy cost outside the training rounds."""
     account = sim.account
     if account is None or account.noise == 0 or is_awaiting_site_noise_reports(account):

@@ -28,7 +28,7 @@ log = get_logger(__name__)
 NUM_PROBE_ROWS = 64
 
 
-def check_per_example_gradients(sim: "Simulation") -> None:
+def check_per_example_gradients(sim: Simulation) -> None:
     """Raise ValueError if the model, loss or data do not allow per-example gradients."""
     objective = sim.objective
     clients = sim.clients
@@ -70,7 +70,7 @@ def check_per_example_gradients(sim: "Simulation") -> None:
         )
 
 
-def _check_loss_is_per_example(sim: "Simulation", rows: Tensor, count: int) -> None:
+def _check_loss_is_per_example(sim: Simulation, rows: Tensor, count: int) -> None:
     """Raise ValueError unless the batch loss is a mean or sum of independent per-example losses.
 
     DP-SGD builds its gradient from per-example losses, so any other loss would silently optimize a
@@ -93,7 +93,7 @@ def _check_loss_is_per_example(sim: "Simulation", rows: Tensor, count: int) -> N
             [objective.output(point, sim.initial_parts, objective.x[one]) for one in batches]
         )
         batch_loss = objective.loss(output, targets)
-        losses = torch.stack([*map(objective.loss, output.split(1), targets.split(1))])
+        losses = torch.stack([*map(objective.loss, output.split(1), targets.split(1), strict=True)])
     name = get_loss_name(objective.loss)
     tolerance = torch.finfo(losses.dtype).eps ** 0.5 * losses.abs().sum()
     if abs(batch_loss - losses.mean()) <= tolerance / len(losses):

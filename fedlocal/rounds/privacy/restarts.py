@@ -75,7 +75,7 @@ class RestartedAccount(Account):
         if isinstance(self.cohorts, LocalBatches):
             return self.cohorts.epsilon(counts, self.noise, self.delta)
         if isinstance(self.cohorts, EpochsOfCohorts) and counts.any():
-            return float(compute_gaussian_epsilon(self.noise, counts.max(), self.delta))
+            return float(compute_gaussian_epsilon(self.noise, int(counts.max()), self.delta))
         return super().of_rounds(int(counts.max()))
 
     def report(self, rounds: int) -> dict[str, Any]:

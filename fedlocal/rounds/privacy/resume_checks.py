@@ -24,7 +24,7 @@ def require_strict_resume(strict: bool) -> None:
         )
 
 
-def runs_on_flower_nodes(sim: "Simulation") -> bool:
+def runs_on_flower_nodes(sim: Simulation) -> bool:
     """Return whether the clients run on remote Flower nodes instead of being simulated.
 
     A round that is repeated after a resume may then get different replies.
@@ -33,7 +33,7 @@ def runs_on_flower_nodes(sim: "Simulation") -> bool:
 
 
 def find_restart_cause(
-    sim: "Simulation", old_version: str, new_version: str, has_checkpoint: bool
+    sim: Simulation, old_version: str, new_version: str, has_checkpoint: bool
 ) -> str:
     """Return why a resumed private run may not repeat its interrupted round exactly; else "".
 

@@ -7,7 +7,7 @@ import pickle
 from abc import ABC
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -26,13 +26,12 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_warning_log
 from fedlocal.vectors.trees import Tree, leaves, unflatten_like
 
-T = TypeVar("T")
 # Bytes of the largest number; each tensor in a payload begins at a multiple.
 _ALIGNMENT = 16
 
 
 @reraise_as_rank_error()
-def broadcast_from_rank_zero(value: T) -> T:
+def broadcast_from_rank_zero[T](value: T) -> T:
     """Return the value of rank 0 on every rank."""
     values = [value]
     dist.broadcast_object_list(values)
@@ -43,7 +42,7 @@ def broadcast_from_rank_zero(value: T) -> T:
 
 
 @reraise_as_rank_error()
-def all_gather_values(value: T) -> list[T]:
+def all_gather_values[T](value: T) -> list[T]:
     """All-gather a picklable value: return the values of all ranks, in rank order."""
     values: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
@@ -89,7 +88,7 @@ class Ranks:
     agreement: AgreementCheck | None = None
     cpu_group: Any = None
 
-    def start_agreement_check(self, models: Tensor, clients: IntArray) -> "Ranks":
+    def start_agreement_check(self, models: Tensor, clients: IntArray) -> Ranks:
         """Start to compare the ranks' models and cohorts; return the view for their round."""
         return replace(self, agreement=AgreementCheck(models, clients))
 
@@ -117,7 +116,7 @@ class Ranks:
         """
         return shares[self.rank] if len(shares[self.rank]) else np.array([0])
 
-    def map_clients(self, clients: IntArray, compute: Callable[[IntArray], list[T]]) -> list[T]:
+    def map_clients[T](self, clients: IntArray, compute: Callable[[IntArray], list[T]]) -> list[T]:
         """Return a value for each client; each rank computes the values of its own clients."""
         local_clients = self.select_local_clients(clients)
         values_by_rank = all_gather_values(compute(local_clients) if len(local_clients) else [])
@@ -239,7 +238,7 @@ class Ranks:
             self.confirm_agreement()
         return tensor.to(self.exchange_device).contiguous()
 
-    def _confirm_before(self, wait: Callable[[], T]) -> Callable[[], T]:
+    def _confirm_before[T](self, wait: Callable[[], T]) -> Callable[[], T]:
         """Return a wait that first confirms the agreement, without which it would never end."""
 
         def confirm_and_wait() -> T:
@@ -255,7 +254,7 @@ class DistributedPopulation(ABC):
     ranks: Ranks
 
 
-def map_clients(
+def map_clients[T](
     population: object, clients: IntArray, compute: Callable[[IntArray], list[T]]
 ) -> list[T]:
     """Return one value for each client id, by calling `compute` on an array of ids.

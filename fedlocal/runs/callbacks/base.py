@@ -144,7 +144,7 @@ class Callbacks:
         self._progress = progress
         self._callbacks = [*callbacks]
 
-    def __enter__(self) -> "Callbacks":
+    def __enter__(self) -> Callbacks:
         self._dispatch("on_start", self._callbacks)
         return self
 

@@ -18,7 +18,7 @@ class MetricsFile(Callback):
         self._file: TextIO | None = None
         self._writer: csv.DictWriter[str] | None = None
 
-    def __enter__(self) -> "MetricsFile":
+    def __enter__(self) -> MetricsFile:
         self._file = self._path.open("w", newline="", encoding="utf-8")
         return self
 

@@ -108,7 +108,7 @@ class ProgressLog(Callback):
     in the process, only the first prints, and mentions the number of others.
     """
 
-    _active_logs: ClassVar[list["ProgressLog"]] = []
+    _active_logs: ClassVar[list[ProgressLog]] = []
 
     def __init__(self, name: str) -> None:
         text = escape_control_characters(name)

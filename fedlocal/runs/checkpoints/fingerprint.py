@@ -64,11 +64,11 @@ class Identity(NamedTuple):
         """True if the run streams its inputs, so that `data` has a second digest."""
         return " " in self.data
 
-    def has_same_split(self, other: "Identity") -> bool:
+    def has_same_split(self, other: Identity) -> bool:
         """Return whether both runs stream their inputs, and have the same targets and partition."""
         return self.is_streamed and self.data.split()[1:] == other.data.split()[1:]
 
-    def difference(self, other: "Identity") -> str:
+    def difference(self, other: Identity) -> str:
         """Name what differs in the other run, the settings or the data; "" if neither does."""
         if self.run != other.run and _can_compare_run_digests(self.version, other.version):
             return SETTINGS_DIFFERENCE

@@ -101,7 +101,7 @@ def _find_non_core_module_spec(name: str) -> ModuleSpec | None:
         return None
     try:
         return find_spec(name)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return None
 
 

@@ -28,7 +28,7 @@ def parse_source(source: str | bytes) -> ast.Module | None:
         # The import has already warned of invalid escape sequences.
         with warnings.catch_warnings(action="ignore"):
             return ast.parse(source)
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return None
 
 

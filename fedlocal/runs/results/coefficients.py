@@ -10,6 +10,7 @@ from statistics import NormalDist
 from typing import Any, NamedTuple
 
 import numpy as np
+import torch
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.terms import MISSING, Term
@@ -63,8 +64,9 @@ class DesignMatrix(NamedTuple):
             indices = indices[~seen[indices]]
             seen[indices] = True
             for rows in np.array_split(indices, 1 + len(indices) // BLOCK_SIZE):
-                x = np.c_[np.ones(len(rows)), clients.x[rows].cpu().double().numpy(force=True)]
-                yield rows, x[:, self.columns], clients.y[rows].numpy(force=True)
+                index = torch.from_numpy(rows)
+                x = np.c_[np.ones(len(rows)), clients.x[index].cpu().double().numpy(force=True)]
+                yield rows, x[:, self.columns], clients.y[index].numpy(force=True)
 
     def compute_sums(self, at: FloatArray) -> LikelihoodSums:
         """Return the total log-likelihood, gradient and information matrix at coefficients `at`."""

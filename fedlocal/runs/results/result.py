@@ -124,7 +124,7 @@ class Result:
     to_target: dict[str, float | None] = field(default_factory=dict)
     is_finished: bool = True
     divergence: str = ""
-    best: "Result | None" = None
+    best: Result | None = None
     client_scores: tuple[dict[str, Any], ...] = ()
     seconds: dict[str, float] = field(default_factory=dict)
     privacy: dict[str, Any] = field(default_factory=dict)
@@ -341,7 +341,7 @@ class Result:
         save_metrics_and_summary(self.history, summary, settings, folder)
         return folder
 
-    def to_pandas(self) -> "pd.DataFrame":
+    def to_pandas(self) -> pd.DataFrame:
         """Return the history as a DataFrame indexed by round, with NaN for undefined values."""
         import pandas as pd
 

@@ -39,7 +39,7 @@ class BatchedRuntime:
     group_key: Mapping[str, Hashable]
     name: str
 
-    def runner(self, client: Client, ahead: RunSize, status: TraceStatus) -> "BatchedRunner":
+    def runner(self, client: Client, ahead: RunSize, status: TraceStatus) -> BatchedRunner:
         """See `Runtime.runner`."""
         return BatchedRunner(self, client, ahead, status, self.alone.runner(client, ahead, status))
 

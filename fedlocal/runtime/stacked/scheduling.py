@@ -6,14 +6,12 @@ runs at a time, in a fixed order, and a signal or a setting of the thread reache
 
 from collections.abc import Callable, Sequence
 from contextvars import Context, copy_context
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from greenlet import getcurrent, greenlet
 
-T = TypeVar("T")
 
-
-def run_in_lockstep(
+def run_in_lockstep[T](
     runs: Sequence[Callable[[], T]],
     answer_requests: Callable[[list[Any]], list[Any]],
     before_turn: Callable[[], None] = lambda: None,

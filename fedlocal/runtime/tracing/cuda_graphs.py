@@ -134,7 +134,7 @@ class CudaGraphStepLoop:
             buffer.copy_(argument)
         graph.replay()
         # A graph silently omits the work that a user's operation does on the host.
-        if not all(map(_is_replay_close, state, expected, arguments)):
+        if not all(map(_is_replay_close, state, expected, arguments, strict=False)):
             raise RuntimeError("its replay gives different results")
         return _CapturedStep(graph.replay, buffers)
 

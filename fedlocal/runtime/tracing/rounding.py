@@ -148,7 +148,10 @@ class EagerReferenceCall:
         parts = self._split_by_parameter(path, tensor).values()
         if origin is not None and origin.shape == tensor.shape:
             parts = map(
-                _compute_block_distances, parts, self._split_by_parameter(path, origin).values()
+                _compute_block_distances,
+                parts,
+                self._split_by_parameter(path, origin).values(),
+                strict=False,
             )
         return torch.stack([part.norm(dim=1) for part in parts]).cpu()
 

@@ -56,7 +56,7 @@ class Adapters(Component):
                 )
         return self
 
-    def fitted(self, strategy: "Strategy", spec: ParamSpec, num_clients: int) -> "Strategy":
+    def fitted(self, strategy: Strategy, spec: ParamSpec, num_clients: int) -> Strategy:
         """Return the strategy with the components that depend on the adapters and client count.
 
         `strategy` is already bound to the parameter layout `spec`. By default it is returned

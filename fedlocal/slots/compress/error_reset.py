@@ -78,7 +78,7 @@ class ErrorReset(Compressor):
         """Whether C_2 is lossless, so that there is no error."""
         return self.step.lossless
 
-    def bind(self, spec: ParamSpec) -> "ErrorReset":
+    def bind(self, spec: ParamSpec) -> ErrorReset:
         return replace(self, step=self.step.bind(spec), reset=self.reset.bind(spec))
 
     def init(self, x: Tensor) -> ResetState:

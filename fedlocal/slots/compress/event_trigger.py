@@ -65,7 +65,7 @@ class Triggered(Compressor):
                 f" {self.compressor}; use ErrorFeedback(Triggered(...))"
             )
 
-    def bind(self, spec: ParamSpec) -> "Triggered":
+    def bind(self, spec: ParamSpec) -> Triggered:
         return replace(self, compressor=self.compressor.bind(spec))
 
     def init(self, x: Tensor) -> TriggerState:

@@ -64,7 +64,7 @@ class ErrorFeedback(Compressor):
         """Whether the inner compressor is lossless."""
         return self.compressor.lossless
 
-    def bind(self, spec: ParamSpec) -> "ErrorFeedback":
+    def bind(self, spec: ParamSpec) -> ErrorFeedback:
         return replace(self, compressor=self.compressor.bind(spec))
 
     def init(self, x: Tensor) -> FeedbackState:

@@ -53,7 +53,7 @@ class PowerSGD(Compressor):
         if self.rank != int(self.rank) or self.rank < 1:
             raise ValueError(f"rank must be a whole number >= 1, got {self.rank}; 2 is usual")
 
-    def bind(self, spec: ParamSpec) -> "PowerSGD":
+    def bind(self, spec: ParamSpec) -> PowerSGD:
         return replace(self, shapes=spec.shapes)
 
     def init(self, x: Tensor) -> tuple[Tree, ...]:

@@ -32,7 +32,7 @@ class PerLayer(Compressor):
         """Whether the inner compressor is lossless."""
         return self.compressor.lossless
 
-    def bind(self, spec: ParamSpec) -> "PerLayer":
+    def bind(self, spec: ParamSpec) -> PerLayer:
         bound = replace(self, compressor=self.compressor.bind(spec), sizes=spec.sizes)
         # Raises here if the compressor cannot take a single layer.
         bound.layout(spec.size)

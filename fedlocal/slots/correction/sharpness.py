@@ -68,7 +68,7 @@ class AdaptivelySharpnessAware(SharpnessAware):
         super().__post_init__()
         check_number("eta", self.eta, "; the authors use 0.01 or 0.2", least=0)
 
-    def bind(self, spec: ParamSpec) -> "AdaptivelySharpnessAware":
+    def bind(self, spec: ParamSpec) -> AdaptivelySharpnessAware:
         return replace(self, spec=spec)
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:

@@ -50,7 +50,7 @@ class LARS(Buffered):
         check_number("trust", self.trust, "; for example trust=0.001", above=0)
         check_number("eps", self.eps, least=0)
 
-    def bind(self, spec: ParamSpec) -> "LARS":
+    def bind(self, spec: ParamSpec) -> LARS:
         return replace(self, sizes=spec.sizes)
 
     def init(self, x: Tensor) -> MomentumState:

@@ -91,7 +91,7 @@ class Cooperative(OwnModels, Elementwise):
             return f"{line}; {self.auxiliary} of them auxiliary, on a server"
         return line
 
-    def links(self, round_index: int, num_clients: int) -> "Links | None":
+    def links(self, round_index: int, num_clients: int) -> Links | None:
         # Auxiliary variables are held by a server, which then does all of the mixing.
         return None if self.auxiliary else build_adjacency(self.graph, round_index, num_clients)
 

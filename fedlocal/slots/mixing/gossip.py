@@ -99,7 +99,7 @@ class CompressedGossip(OwnModels, SendsStartModel):
         """Communication overlaps computation if models from before the local steps are mixed."""
         return Switches(waits=False) if self.order == "mix_first" else Switches()
 
-    def bind(self, spec: ParamSpec) -> "CompressedGossip":
+    def bind(self, spec: ParamSpec) -> CompressedGossip:
         step = self.step.bind(spec) if isinstance(self.step, SafeStep) else self.step
         return replace(self, step=step)
 
@@ -107,7 +107,7 @@ class CompressedGossip(OwnModels, SendsStartModel):
         graph_text = describe(self.graph, num_clients)
         return f"{graph_text}, gossip step {self._compute_gamma(num_clients):.3g}"
 
-    def links(self, round_index: int, num_clients: int) -> "Links":
+    def links(self, round_index: int, num_clients: int) -> Links:
         return build_adjacency(self.graph, round_index, num_clients)
 
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:

@@ -59,7 +59,7 @@ class OnClients(OwnModels, RunsOnClients):
     def describe(self, num_clients: int) -> str:
         return self.rule.describe(num_clients)
 
-    def links(self, round_index: int, num_clients: int) -> "Links | None":
+    def links(self, round_index: int, num_clients: int) -> Links | None:
         return self.rule.links(round_index, num_clients)
 
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:

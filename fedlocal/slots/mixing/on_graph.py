@@ -49,7 +49,7 @@ class OnGraph(OwnModels):
     def describe(self, num_clients: int) -> str:
         return describe(self.graph, num_clients)
 
-    def links(self, round_index: int, num_clients: int) -> "Links | None":
+    def links(self, round_index: int, num_clients: int) -> Links | None:
         return build_adjacency(self.graph, round_index, num_clients)
 
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:

@@ -30,7 +30,7 @@ MAX_DRAWS = 1000
 
 def build_links(
     nodes: int, senders: IntArray, receivers: IntArray, both_ways: bool = False
-) -> "csr_array":
+) -> csr_array:
     """Return the sparse adjacency matrix with an edge from each senders[i] to receivers[i].
 
     Self-loops are dropped. With `both_ways`, the reverse of every edge is added.
@@ -43,7 +43,7 @@ def build_links(
     return links + links.T if both_ways else links
 
 
-def build_circulant(num_nodes: int, hops: list[int]) -> "csr_array":
+def build_circulant(num_nodes: int, hops: list[int]) -> csr_array:
     """Return the adjacency matrix in which node i sends to node i + h for each h in `hops`.
 
     Node indices wrap around, modulo the number of nodes.
@@ -56,14 +56,14 @@ def build_circulant(num_nodes: int, hops: list[int]) -> "csr_array":
     return build_links(num_nodes, senders, (senders + offsets) % num_nodes)
 
 
-def build_complete_graph(nodes: int) -> "csr_array":
+def build_complete_graph(nodes: int) -> csr_array:
     """Return the adjacency matrix in which every node is linked to every other node."""
     from scipy.sparse import csr_array
 
     return csr_array(~np.eye(nodes, dtype=bool))
 
 
-def build_ring(nodes: int) -> "csr_array":
+def build_ring(nodes: int) -> csr_array:
     """Return the adjacency matrix that links every node to its two neighbors on a circle."""
     return build_circulant(nodes, [1, -1])
 
@@ -83,7 +83,7 @@ def choose_torus_shape(num_nodes: int) -> tuple[int, int]:
     return height, num_nodes // height
 
 
-def build_torus(nodes: int) -> "csr_array":
+def build_torus(nodes: int) -> csr_array:
     """Return the adjacency matrix of a 2D grid that wraps around and is as square as possible."""
     height, width = choose_torus_shape(nodes)
     node_ids = np.arange(nodes)
@@ -93,19 +93,19 @@ def build_torus(nodes: int) -> "csr_array":
     return build_links(nodes, np.tile(node_ids, 2), np.concatenate([right, below]), both_ways=True)
 
 
-def build_star(nodes: int) -> "csr_array":
+def build_star(nodes: int) -> csr_array:
     """Return the adjacency matrix of an undirected star, with node 0 at its center."""
     others = np.arange(1, nodes)
     return build_links(nodes, np.zeros_like(others), others, both_ways=True)
 
 
-def build_chain(nodes: int) -> "csr_array":
+def build_chain(nodes: int) -> csr_array:
     """Return the adjacency matrix of an undirected path, which links node i and node i + 1."""
     others = np.arange(1, nodes)
     return build_links(nodes, others - 1, others, both_ways=True)
 
 
-def build_binary_tree(nodes: int) -> "csr_array":
+def build_binary_tree(nodes: int) -> csr_array:
     """Return the adjacency matrix of an undirected tree; node i has children 2i + 1 and 2i + 2."""
     others = np.arange(1, nodes)
     return build_links(nodes, (others - 1) // 2, others, both_ways=True)
@@ -120,7 +120,7 @@ def list_powers_of_two_below(num_nodes: int) -> list[int]:
     return [2**k for k in range((num_nodes - 1).bit_length())]
 
 
-def build_exponential_graph(nodes: int) -> "csr_array":
+def build_exponential_graph(nodes: int) -> csr_array:
     """Return the directed adjacency matrix in which node i sends to i + 1, i + 2, i + 4, ...
 
     The offsets are the powers of two below the number of nodes, and node indices wrap around.
@@ -128,7 +128,7 @@ def build_exponential_graph(nodes: int) -> "csr_array":
     return build_circulant(nodes, list_powers_of_two_below(nodes))
 
 
-def build_hypercube(nodes: int) -> "csr_array":
+def build_hypercube(nodes: int) -> csr_array:
     """Return the adjacency matrix that links nodes whose indices differ in exactly one bit.
 
     Raises:
@@ -144,7 +144,7 @@ def build_hypercube(nodes: int) -> "csr_array":
     return build_links(nodes, senders, senders ^ np.tile(bits, nodes))
 
 
-def draw_connected_random_graph(num_nodes: int, p: float, seed: int, directed: bool) -> "csr_array":
+def draw_connected_random_graph(num_nodes: int, p: float, seed: int, directed: bool) -> csr_array:
     """Return the adjacency matrix of a connected Erdos-Renyi graph with edge probability `p`.
 
     A graph that is not connected is redrawn; after `MAX_DRAWS` attempts, ValueError is raised. With
@@ -167,7 +167,7 @@ def draw_connected_random_graph(num_nodes: int, p: float, seed: int, directed: b
     )
 
 
-def find_unreachable_pair(adjacency: "csr_array") -> tuple[int, int] | None:
+def find_unreachable_pair(adjacency: csr_array) -> tuple[int, int] | None:
     """Return two nodes (source, target) such that no path leads from the source to the target.
 
     `adjacency` is the graph's adjacency matrix. The result is None if the graph is strongly
@@ -185,9 +185,7 @@ def find_unreachable_pair(adjacency: "csr_array") -> tuple[int, int] | None:
     return None
 
 
-def compute_mixing_weights(
-    adjacency: "csr_array", scheme: WeightScheme = "metropolis"
-) -> "csr_array":
+def compute_mixing_weights(adjacency: csr_array, scheme: WeightScheme = "metropolis") -> csr_array:
     """Return the gossip averaging weights W [n, n] for a graph's `adjacency` matrix.
 
     W[i, j] is the weight that node i gives to the model of node j. With "metropolis", an edge gets
@@ -215,7 +213,7 @@ def compute_mixing_weights(
     return csr_array((np.concatenate([link_weights, self_weights]), indices), shape=adjacency.shape)
 
 
-def networkx_to_adjacency(graph: Any) -> "csr_array":
+def networkx_to_adjacency(graph: Any) -> csr_array:
     """Convert a networkx graph to a boolean adjacency matrix, in the order of `graph.nodes`.
 
     Edge weights and self-loops are ignored.

@@ -1,5 +1,6 @@
 """Mark the server's momentum in a component's state, so that a short round can scale it."""
 
+from annotationlib import Format, get_annotations
 from typing import Annotated
 
 from torch import Tensor
@@ -17,7 +18,7 @@ def scale_momentum(state: Tree, factor: float) -> Tree:
     parts = [scale_momentum(part, factor) for part in state]
     if not hasattr(state, "_fields"):
         return tuple(parts)
-    types = getattr(type(state), "__annotations__", {})
+    types = get_annotations(type(state), format=Format.FORWARDREF)
     named = zip(state._fields, parts, strict=True)  # pyright: ignore[reportAttributeAccessIssue]
     return type(state)(
         *(factor * one if types.get(name) == RoundMomentum else one for name, one in named)

@@ -7,7 +7,6 @@ applies their rules.
 from collections.abc import Iterator
 from dataclasses import dataclass
 from math import ceil
-from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,8 +18,6 @@ from fedlocal.slots.period.schedules import period_of
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import Tree
-
-Kind = TypeVar("Kind")
 
 
 @dataclass(frozen=True)
@@ -189,7 +186,7 @@ def iter_nested_periods(period: Period) -> Iterator[Period]:
         yield from iter_nested_periods(period.within)
 
 
-def find_period_of_type(period: Period, period_class: type[Kind]) -> Kind | None:
+def find_period_of_type[Kind](period: Period, period_class: type[Kind]) -> Kind | None:
     """Return the outermost schedule of local steps that is an instance of `period_class`, or None.
 
     Schedules can be nested, as in `Quorum(BySpeed(10))`. The search covers `period` itself and

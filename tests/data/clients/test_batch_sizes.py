@@ -115,7 +115,7 @@ def test_batch_norm_sees_no_padding(method):
 @both_kinds
 def test_streams_and_loaders_follow_the_list(method, caplog):
     assert_close(run(method, np.array(SIZES), SETS, stream=True), train_plainly())
-    assert_close(run(method, clients=[*map(DataLoader, SETS, SIZES)]), train_plainly())
+    assert_close(run(method, clients=[*map(DataLoader, SETS, SIZES, strict=True)]), train_plainly())
     assert "DataLoader" not in caplog.text
     assert_close(run(method, clients=[DataLoader(one, 4) for one in SETS]), train_plainly())
     assert "batch_size=(2, 6, 8, 64), and not the DataLoader's" in caplog.text

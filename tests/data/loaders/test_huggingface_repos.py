@@ -2,7 +2,6 @@
 
 import sys
 import tomllib
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -114,8 +113,6 @@ def test_no_cache_no_hub_and_no_package(hub, cli, monkeypatch, name):  # noqa: F
 @pytest.mark.parametrize("given", ["dataset=femnist", "partition=flwr"])
 def test_a_package_that_fails_on_python_3_14_is_refused(cli, monkeypatch, given):
     monkeypatch.setattr("datasets.__version__", "4.1.1")
-    python = SimpleNamespace(version_info=(3, 14, 0))
-    monkeypatch.setattr("fedlocal.data.loaders.huggingface_folders.sys", python)
     assert cli(given).refused.endswith(
         f"{given}: datasets 4.1.1 does not work on Python 3.14; uv pip install 'datasets>=4.8.4'"
     )

@@ -13,6 +13,7 @@ from functools import partial
 from multiprocessing import AuthenticationError
 from multiprocessing.connection import Client
 from pathlib import Path
+from pickle import PicklingError
 from shutil import rmtree
 from time import monotonic, sleep
 
@@ -314,7 +315,7 @@ def test_exceptions_come_back_with_their_traceback(run):
     with pytest.raises(RuntimeError, match="Odd: far from home") as caught:
         run("worker_entries:fail_oddly")
     assert "in fail_oddly" in caught.value.__notes__[0]
-    with pytest.raises(AttributeError, match="pickle"):
+    with pytest.raises(PicklingError, match="pickle"):
         run("worker_entries:unpicklable")
     with pytest.raises(ModuleNotFoundError, match="nowhere"):
         run("nowhere:nothing")

@@ -1,4 +1,4 @@
-"""A real SuperNode keeps answering after the download of a message has failed."""
+"""A real SuperNode keeps answering after a download has failed or a ClientApp has crashed."""
 
 import shutil
 from contextlib import ExitStack
@@ -16,14 +16,26 @@ from tests.support.paths import ROOT
 pytestmark = pytest.mark.integration
 
 APP = """
+import os
+
 from flwr.app import Message
 from flwr.clientapp import ClientApp
 
 app = ClientApp()
-app.query()(lambda message, context: Message(message.content, reply_to=message))
+
+@app.query()
+def echo(message, context):
+    if context.run_id == 1:
+        os._exit(1)
+    return Message(message.content, reply_to=message)
 """
 PROJECT = 'tool.flwr.app.components = {serverapp = "echo:app", clientapp = "echo:app"}'
-CASES = [(True, "pull", "ended"), (True, "confirm", "error"), (False, "confirm", "ended")]
+CASES = [
+    (True, "pull", "ended"),
+    (True, "confirm", "error"),
+    (False, "confirm", "ended"),
+    (True, "app", "crash"),
+]
 
 
 def start_node(home, has_rules, call, failure):

@@ -178,7 +178,7 @@ def test_a_task_wakes_the_launcher_and_a_closed_pipe_does_not(monkeypatch):
 @pytest.mark.parametrize(
     ("name", "skipped"),
     [
-        ("_pull_and_store_message", ["failed downloads", "quick polls"]),
+        ("_pull_and_store_message", ["failed downloads", "crashed tasks", "quick polls"]),
         ("time", ["quick polls"]),
         ("_send", ["slow uploads"]),
         ("make_simple_http_retry_invoker", ["outages behind a proxy"]),

@@ -292,6 +292,6 @@ def test_all_kinds_report_the_same_columns(task):
         expected = f1_score(y.flatten(), output.argmax(2).flatten(), average="macro")
         assert last["client_f1_pooled"] == pytest.approx(expected)
     elif task == "numbers":
-        assert last["client_r2_min"] == pytest.approx(min(map(r2_score, y, output)))
+        assert last["client_r2_min"] == pytest.approx(min(map(r2_score, y, output, strict=True)))
     else:
         assert last["client_perplexity_max"] == pytest.approx(np.exp(last["client_loss_max"]))

@@ -28,7 +28,7 @@ CPU = torch.device("cpu")
 def equal(a, b) -> bool:
     """Compare plain values; NaN is equal to NaN."""
     if isinstance(a, list):
-        return len(a) == len(b) and all(map(equal, a, b))
+        return len(a) == len(b) and all(map(equal, a, b, strict=True))
     if isinstance(a, dict):
         return a.keys() == b.keys() and all(equal(a[key], b[key]) for key in a)
     if isinstance(a, torch.Tensor):

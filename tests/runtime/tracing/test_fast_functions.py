@@ -69,5 +69,5 @@ def test_rows_are_copied_and_normalised_as_the_operations_do(rows):
 
     graph, _ = trace_function(function, (A, rows))
     ours = eager_backend(graph, [])(A, rows)
-    assert all(map(torch.equal, ours, function(A, rows)))
+    assert all(map(torch.equal, ours, function(A, rows), strict=True))
     assert ours[0].untyped_storage().data_ptr() != A.untyped_storage().data_ptr()

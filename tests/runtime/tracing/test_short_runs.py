@@ -37,7 +37,7 @@ def test_repeated_normalizations_get_their_own_results():
         return [torch.layer_norm(view, (4,)) for view in views]
 
     graph = record_graph(normalize, [x := torch.randn(24)])
-    assert all(map(torch.equal, graph(x), normalize(x)))
+    assert all(map(torch.equal, graph(x), normalize(x), strict=True))
     outputs = [node.meta["val"] for node in graph.graph.output_node().args[0]]
     assert [one.stride() for one in outputs] == [one.stride() for one in normalize(x)]
 

@@ -53,7 +53,9 @@ def test_the_same_bits_in_fewer_vectors(function, vectors):
     traced(*given)
     with PeakBytes() as counted:
         found = traced(*given)
-    assert all(map(torch.equal, found, function(*given))) and torch.equal(given, before)
+    assert all(map(torch.equal, found, function(*given), strict=True)) and torch.equal(
+        given, before
+    )
     assert counted.peak == (2 + vectors) * given[0].nbytes
 
 

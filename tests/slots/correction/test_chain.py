@@ -96,7 +96,7 @@ def test_a_part_gives_the_same_numbers_as_alone_to_the_bit(name):
             [*leaves((result.client_states.correction, result.server_state.correction))]
             for result in (one, other)
         ]
-        assert all(map(torch.equal, *states))
+        assert all(map(torch.equal, *states, strict=True))
         assert one.ledger.uplink_bytes == other.ledger.uplink_bytes
         assert one.ledger.downlink_bytes == other.ledger.downlink_bytes
 

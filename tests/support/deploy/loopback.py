@@ -230,7 +230,7 @@ class LocalDeployment:
         ca = None if self._insecure else self.folder / folders.CA_CERT
         try:
             return bool(query_superlink(_HOST, self._port, ca))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
     def find_processes(self, word: str) -> list[psutil.Process]:

@@ -1,7 +1,8 @@
 """flower-supernode with a script in place of its connection to a SuperLink.
 
 The node gets one message from each of three runs. For the first, the call in $FAILING raises
-$FAILURE. The node exits with code 0 once it has sent the replies to the other two.
+$FAILURE, or else the app crashes. The node exits with code 0 once it has sent the replies to the
+other two, and an error for a crash.
 """
 
 import os
@@ -25,7 +26,7 @@ from fedlocal.flower.flower_internals import use_server_identity
 NODE = 9
 APP = Path("app.fab")
 FAILURES = {"ended": RunNotRunningException, "error": RuntimeError}
-waiting, objects = [1, 2], {}
+waiting, objects, sent = [1, 2], {}, []
 
 
 def receive():
@@ -39,11 +40,12 @@ def receive():
 
 
 def send(reply, tree, seconds):
-    assert not reply.has_error(), reply.error
+    sent.append((reply.metadata.run_id, reply.has_error()))
     if reply.metadata.run_id == 2:
         waiting.append(3)
     if reply.metadata.run_id == 3:
-        sys.exit(0)
+        crashes = [(1, True)] * (os.environ["FAILING"] == "app")
+        sys.exit(sent != [*crashes, (2, False), (3, False)])
     return set(), ""
 
 

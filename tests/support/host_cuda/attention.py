@@ -43,7 +43,9 @@ def run_flash_backward(
     bias = torch.zeros(*q.shape[:3], k.shape[2])
     k_gradient, v_gradient, score_gradient = compute_gradients(forward, (k, v, bias), [gradient])
     key_blocks = _repeat_heads(k, q).split(KEYS_PER_BLOCK, 2)
-    terms = list(map(torch.matmul, score_gradient.split(KEYS_PER_BLOCK, 3), key_blocks))
+    terms = list(
+        map(torch.matmul, score_gradient.split(KEYS_PER_BLOCK, 3), key_blocks, strict=True)
+    )
     if not torch.are_deterministic_algorithms_enabled():
         terms = [terms[index] for index in torch.randperm(len(terms), generator=noise_generator)]
     q_gradient = sum(terms) * _choose_scale(scale, q)

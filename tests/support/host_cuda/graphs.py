@@ -12,7 +12,7 @@ from tests.support.host_cuda.tensors import copy_tensors
 class Recording:
     """The kernels of one graph, with CPU views of their outputs."""
 
-    active: "Recording | None" = None
+    active: Recording | None = None
 
     def __init__(self) -> None:
         self._kernels: list[tuple[Callable[[], Any], Any]] = []

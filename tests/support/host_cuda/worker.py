@@ -57,7 +57,7 @@ class Worker:
             raise TimeoutError(f"the worker did not answer within {TIMEOUT_SECONDS} seconds")
         try:
             result, error = self._connection.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             raise RuntimeError(f"the worker exited with code {self._process.wait()}") from None
         if error:
             raise RuntimeError(f"the call failed in the worker:\n{error}")

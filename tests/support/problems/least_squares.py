@@ -84,7 +84,7 @@ def least_squares(
         + 0.1 * rng.standard_normal((len(a), 1))
         for a in features
     )
-    gradients = tuple(map(linear_gradient, features, targets))
+    gradients = tuple(map(linear_gradient, features, targets, strict=True))
     return Problem(features, targets, rng.standard_normal(dim), (dim, 1), gradients)
 
 
@@ -107,7 +107,7 @@ def repeated_rows(sizes: tuple[int, ...] = UNEQUAL_SIZES, dim: int = 7, seed: in
     rng = np.random.default_rng(seed)
     features = tuple(np.tile(rng.standard_normal((1, dim)), (n, 1)) for n in sizes)
     targets = tuple(np.full((n, 1), rng.standard_normal()) for n in sizes)
-    gradients = tuple(map(linear_gradient, features, targets))
+    gradients = tuple(map(linear_gradient, features, targets, strict=True))
     return Problem(features, targets, rng.standard_normal(dim), (dim, 1), gradients)
 
 
@@ -128,7 +128,7 @@ def two_layers(sizes: tuple[int, ...] = UNEQUAL_SIZES, seed: int = 0) -> Problem
 
         return at
 
-    gradients = tuple(map(gradient, features, targets))
+    gradients = tuple(map(gradient, features, targets, strict=True))
     return Problem(features, targets, 0.5 * rng.standard_normal(24), (7, 3, 1), gradients)
 
 

@@ -12,7 +12,7 @@ def many_outputs(sizes: tuple[int, ...] = UNEQUAL_SIZES, seed: int = 0) -> Probl
     rng = np.random.default_rng(seed)
     features = tuple(rng.standard_normal((n, 5)) for n in sizes)
     targets = tuple(rng.standard_normal((n, 3)) for n in sizes)
-    gradients = tuple(map(_gradient, features, targets))
+    gradients = tuple(map(_gradient, features, targets, strict=True))
     return Problem(features, targets, 0.5 * rng.standard_normal(32), (5, 4, 3), gradients)
 
 

@@ -32,7 +32,7 @@ class Vocabulary:
     classes: Sequence[str] = ()
 
     @classmethod
-    def from_tokenizer(cls, name: str, indices: Mapping[str, int]) -> "Vocabulary":
+    def from_tokenizer(cls, name: str, indices: Mapping[str, int]) -> Vocabulary:
         """Record a tokenizer by name and digest; its tokens are too many to store in every run."""
         digest = hashlib.sha256(json.dumps(indices, sort_keys=True).encode())
         return cls(tokenizer=name, tokenizer_sha256=digest.hexdigest())

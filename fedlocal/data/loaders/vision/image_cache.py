@@ -39,7 +39,7 @@ class UnequalSizes(ValueError):
     """Raised when images differ in size, and no size to resize them to is given."""
 
 
-def read_rgb(file: Path, background: Color | None = None) -> "tuple[Image, str]":
+def read_rgb(file: Path, background: Color | None = None) -> tuple[Image, str]:
     """Read one image as RGB, and return it with the Pillow mode of the file.
 
     It stays as it is stored: a rotation that a camera has noted (EXIF) is not applied.
@@ -62,7 +62,7 @@ def read_rgb(file: Path, background: Color | None = None) -> "tuple[Image, str]"
         return _remove_transparency(file, image, background).convert("RGB"), image.mode
 
 
-def has_high_bit_depth(image: "Image") -> bool:
+def has_high_bit_depth(image: Image) -> bool:
     """Return whether an image that is opened, and not yet loaded, has more than 8 bits a channel.
 
     Pillow truncates such channels: it clips grayscale at 255, and keeps the high byte of colors.
@@ -70,7 +70,7 @@ def has_high_bit_depth(image: "Image") -> bool:
     return image.mode[0] in "IF" or ";16" in str(getattr(image, "tile", ""))
 
 
-def _check_8_bit_single_frame(file: Path, image: "Image") -> None:
+def _check_8_bit_single_frame(file: Path, image: Image) -> None:
     """Raise FileRefused if conversion to one 8-bit RGB image would lose bit depth or frames."""
     if has_high_bit_depth(image):
         raise FileRefused(
@@ -83,7 +83,7 @@ def _check_8_bit_single_frame(file: Path, image: "Image") -> None:
         raise FileRefused(f"{file} has {frames} frames; an image of one frame is needed")
 
 
-def _remove_transparency(file: Path, image: "Image", background: Color | None) -> "Image":
+def _remove_transparency(file: Path, image: Image, background: Color | None) -> Image:
     """Blend an image's transparent pixels with a background color.
 
     Args:
@@ -107,19 +107,19 @@ def _remove_transparency(file: Path, image: "Image", background: Color | None) -
     return Image.alpha_composite(Image.new("RGBA", layer.size, (*background, 255)), layer)
 
 
-def stretch(image: "Image", size: int) -> "Image":
+def stretch(image: Image, size: int) -> Image:
     """Resize the whole image to a square, whatever its shape."""
     return image.resize((size, size))
 
 
-def crop(image: "Image", size: int) -> "Image":
+def crop(image: Image, size: int) -> Image:
     """Resize the shorter side to `size`, and center-crop the image to a square."""
     from PIL import Image, ImageOps
 
     return ImageOps.fit(image, (size, size), Image.Resampling.BILINEAR)
 
 
-def convert_to_array(image: "Image", channels: int) -> NDArray[np.uint8]:
+def convert_to_array(image: Image, channels: int) -> NDArray[np.uint8]:
     """Return an RGB image as [channels, H, W]; one channel is its luma, which keeps gray values."""
     return np.atleast_3d(np.array(image.convert("L") if channels == 1 else image)).transpose(
         2, 0, 1
@@ -130,7 +130,7 @@ def read_images(
     dataset_name: str,
     files: Sequence[Path],
     size: int | None,
-    resize: "Fit",
+    resize: Fit,
     cache_folder: str | Path | None = None,
     background: Color | None = None,
     channels: int = 3,
@@ -187,7 +187,7 @@ def _decode_blocks(
     dataset_name: str,
     files: Sequence[Path],
     size: int | None,
-    resize: "Fit",
+    resize: Fit,
     shape: tuple[int, ...],
     background: Color | None = None,
 ) -> Iterator[NDArray[np.uint8]]:
@@ -235,7 +235,7 @@ def _decode_blocks(
         )
 
 
-def _compute_cache_key(files: Sequence[Path], resize: "Fit") -> str:
+def _compute_cache_key(files: Sequence[Path], resize: Fit) -> str:
     """Hash the files' paths, sizes and modification times, and the resize function's name."""
     stats = ((file.absolute(), file.stat()) for file in files)
     listing = "\n".join(f"{file} {stat.st_size} {stat.st_mtime_ns}" for file, stat in stats)

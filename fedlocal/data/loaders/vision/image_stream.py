@@ -39,7 +39,7 @@ class ImageFiles:
     files: Sequence[str]
     labels: IntArray
     size: int | None
-    fit: "Fit"
+    fit: Fit
     background: Color | None = None
     scaling: Pixels | None = None
     channels: int = 3

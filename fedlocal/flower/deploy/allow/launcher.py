@@ -175,7 +175,7 @@ def _wait_for_child(child_pid: int, parent_pid: int) -> None:
 def _run_and_exit(task: Callable[[], None]) -> NoReturn:
     """Call `task` in this forked process, and then exit with code 0.
 
-    An exception is only printed; the SuperNode itself then sends the server an error reply.
+    An exception is only printed; the patched SuperNode then sends the server an error reply.
     """
     try:
         signal.signal(signal.SIGINT, signal.SIG_DFL)

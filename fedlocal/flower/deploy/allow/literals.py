@@ -67,7 +67,7 @@ def _parse_literal_override(text: str, parser: OverridesParser) -> ParsedOverrid
         raise build_override_refusal(text, "is not of the form KEY=VALUE")
     try:
         value = parser.parse_overrides([text])[0].value()
-    except (HydraException, RecursionError):
+    except HydraException, RecursionError:
         raise build_override_refusal(text, "cannot be parsed") from None
     if not all(map(_is_literal, [text, *walk_nested(value)])):
         raise build_override_refusal(

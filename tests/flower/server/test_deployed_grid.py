@@ -1,7 +1,7 @@
-"""Flower's own grid, patched, in front of a stand-in for a SuperLink with unfinished uploads."""
+"""A view of Flower's own grid in front of a stand-in for a SuperLink with unfinished uploads."""
 
 from collections import Counter
-from time import time
+from time import monotonic
 from types import SimpleNamespace
 
 import pytest
@@ -16,7 +16,7 @@ from flwr.superlink.grid import HttpGrid
 
 from fedlocal.flower import server_app, transport
 from fedlocal.flower.flower_internals import set_id_from_content, use_server_identity
-from fedlocal.flower.server import complete_replies
+from fedlocal.flower.server import deployed_grid
 
 CONTENTS = {
     node: RecordDict({"own": ConfigRecord({"node": node}), "shared": ConfigRecord()})
@@ -32,7 +32,7 @@ class SuperLink:
         self.replies = {}
         self.objects = {}
         self.pulls = Counter()
-        self.polls = 0
+        self.online = [5, 6, 7]
         self.deleted = []
 
     def push_messages(self, messages):
@@ -44,12 +44,21 @@ class SuperLink:
         return [message.metadata.message_id for message in messages]
 
     def pull_messages(self, request):
-        self.polls += 1
-        replies = [*map(self.replies.pop, request.message_ids)]
+        replies = [*filter(None, map(self.replies.get, request.reply_to_message_ids.vals))]
         return PullAppMessagesResponse(
             messages_list=[message_to_proto(remove_content_from_message(x)) for x in replies],
             message_object_trees=map(get_object_tree, replies),
         )
+
+    def confirm(self, request):
+        self.deleted.append(request.message_object_id)
+        self.drop(lambda reply: reply.metadata.message_id == request.message_object_id)
+
+    def drop(self, is_dropped):
+        self.replies = {key: one for key, one in self.replies.items() if not is_dropped(one)}
+
+    def drop_stalled(self, _):
+        self.drop(lambda reply: reply.metadata.src_node_id == 5)
 
     def pull_object(self, request):
         self.pulls[request.object_id] += 1
@@ -70,16 +79,18 @@ def grid(link):
     grid = HttpGrid(token="t")
     grid.set_run(Run.create_empty(1))
     grid.push_messages = link.push_messages
+    grid.get_node_ids = lambda: link.online
     grid._client = SimpleNamespace(
         PullMessages=link.pull_messages,
         PullObject=link.pull_object,
-        ConfirmMessageReceived=link.deleted.append,
+        ConfirmMessageReceived=link.confirm,
     )
     return grid
 
 
 def exchange(grid, **options):
-    server_app._patch_deployed_grid(grid)
+    if isinstance(grid, HttpGrid):
+        grid = server_app._wrap_deployed_grid(grid)
     return transport.send_and_stream_replies(grid, "train", CONTENTS, "1", 60, **options)
 
 
@@ -90,9 +101,8 @@ def test_a_stalled_upload_holds_up_neither_other_replies_nor_the_timeout(link, g
     assert link.pulls[STALLED] == link.pulls[CONTENTS[6]["own"].object_id] == 1
     before = link.pulls.copy()
     assert not [*replies]
-    # Each further poll is one request, for the missing object.
+    # Each further poll asks only for the missing object.
     assert [*(link.pulls - before)] == [STALLED] and 20 < link.pulls[STALLED] < 70
-    assert link.polls == (3 if max_downloads else 1)
 
 
 def test_a_slow_upload_arrives(link, grid):
@@ -105,21 +115,38 @@ def test_a_slow_upload_arrives(link, grid):
 
 
 def test_a_dropped_upload_is_reported_at_once(link, grid, caplog):
-    replies = exchange(grid, node_names={5: "north"}, on_wait=lambda _: link.objects.pop(STALLED))
+    replies = exchange(grid, node_names={5: "north"}, on_wait=link.drop_stalled)
     assert [*dict(replies)] == [6, 7]
-    assert "north has not answered: " in caplog.text
+    assert "north has not answered: the SuperLink has dropped its unfinished upload" in caplog.text
+
+
+def test_the_request_of_an_offline_node_is_withdrawn(link, grid, caplog, monkeypatch):
+    def push_and_disconnect(messages):
+        ids.extend(link.push_messages(messages))
+        link.drop_stalled(None)
+        link.online.remove(5)
+        return ids
+
+    ids = []
+    grid.push_messages = push_and_disconnect
+    monkeypatch.setattr(deployed_grid, "monotonic", transport.monotonic)
+    began = transport.monotonic()
+    assert [*dict(exchange(grid, node_names={5: "north"}))] == [6, 7]
+    assert "north has not answered: its node is offline" in caplog.text
+    assert link.deleted[-1] == ids[0] and transport.monotonic() - began < 5
 
 
 def test_a_late_upload_is_deleted_once(link, grid, monkeypatch):
+    grid = server_app._wrap_deployed_grid(grid)
     dict(exchange(grid))
     assert not grid.pull_messages([]) and len(link.deleted) == 2
-    monkeypatch.setattr(complete_replies, "time", lambda: time() + 70)
+    monkeypatch.setattr(deployed_grid, "monotonic", lambda: monotonic() + 70)
     for _ in range(2):
-        assert not grid.pull_messages([]) and len(link.deleted) == 3
+        # The request and its reply.
+        assert not grid.pull_messages([]) and len(link.deleted) == 4 and not link.replies
 
 
-def test_without_its_target_the_grid_stays_as_it_is(link, grid, capsys):
+def test_without_its_target_the_grid_stays_as_it_is(grid, capsys):
     del grid._client.PullObject
-    server_app._patch_deployed_grid(grid)
-    assert grid._client.PullMessages == link.pull_messages
+    assert server_app._wrap_deployed_grid(grid) is grid
     assert "without fedlocal's patch for stalled uploads" in capsys.readouterr().err
