@@ -90,7 +90,7 @@ def plan(cli, here, monkeypatch):
         slow(f"partition=iid,redundant {BASE}=iid,shards",
              f"partition=iid|partition=redundant {BASE}=iid|partition=redundant {BASE}=shards",
              "and not to partition=iid\n"),
-        slow("experiment=fl_simulator_cifar10 model=resnet18,mlp strategy=fedavg partition=iid",
+        ("experiment=fl_simulator_cifar10 model=resnet18,mlp strategy=fedavg partition=iid",
              "strategy=fedavg model=resnet18 partition=iid|strategy=fedavg model=mlp partition=iid",
              "2 jobs"),
         slow("strategy=fedavg,own strategy._target_=mine.Pulled strategy.mu=1",
