@@ -331,6 +331,12 @@ def check_task_expiry():
     assert "self._cleanup_expired_task_tokens()" in inspect.getsource(SqlLinkState.get_run_status)
 
 
+def check_message_storage():
+    from flwr.supercore.corestate.sql_corestate import SqlCoreState
+
+    assert "session.begin_nested()" in inspect.getsource(SqlCoreState.store_messages)
+
+
 def held_back():
     from flwr.superlink.grid import HttpGrid
 
@@ -576,6 +582,7 @@ CHECKS = {
     "flwr.supernode.fleet_http_client.FleetHttpClient": uploaded,
     "flwr.supercore.corestate.sql_corestate.SqlCoreState": check_task_expiry,
     "flwr.supernode.start_client_internal._push_messages": check_crashes_are_silent,
+    "flwr.server.superlink.linkstate.sql_linkstate.SqlLinkState": check_message_storage,
     "flwr.superlink.grid.HttpGrid": held_back,
     "hydra.core.utils.run_job": launching,
     "hydra.core.utils.JobReturn": returned,

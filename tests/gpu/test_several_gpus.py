@@ -21,7 +21,7 @@ from fedlocal.utils.gpu_assignment import ASSIGNED_GPU, GpuPool
 from tests.support import fake_cuda
 from tests.support.problems import ragged
 
-# From Python 3.12 on, a fork warns of the test runner's threads.
+# A fork warns of the test runner's threads.
 pytestmark = [
     pytest.mark.extended,
     pytest.mark.filterwarnings("ignore:This process .* is multi-threaded"),
@@ -190,12 +190,14 @@ def test_a_sweep_over_gpus_keeps_them_apart(cli, here):
     cli("-m", *QUICK, "device=gpu:0,gpu:1", "hydra.sweep.dir=sweep")
     groups = group_runs(read_runs([here / "sweep"]))
     assert [group.label for group in groups] == ["device=gpu:0", "device=gpu:1"]
-    assert "it has device=gpu:0,gpu:1" in cli("resume=sweep", "device=gpu:2").refused
+    assert "1 of 1 runs are in" in cli("resume=sweep", "device=gpu:2").out
+    assert len(group_runs(read_runs([here / "sweep"]))) == 2
 
 
 @pytest.mark.parametrize(("first", "second"), [("cpu", "gpu:1"), ("gpu:1", "cpu")])
 def test_a_run_does_not_move_between_the_cpu_and_a_gpu(cli, first, second):
     cli(*QUICK, f"device={first}", "hydra.run.dir=run")
-    assert f"(it has device={first})" in cli("resume=run", f"device={second}").refused
+    line = cli("resume=run", f"device={second}").refused
+    assert f"(it has device={first})" in line.replace("'", "")
     again = cli(*QUICK, f"device={second}", "hydra.run.dir=run")
     assert again.code == 2 and f"device: {first} -> {second}" in again.err

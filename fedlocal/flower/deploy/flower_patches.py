@@ -39,8 +39,11 @@ def patch_supernode(launcher: subprocess.Popen[bytes] | None) -> None:
 
 
 def patch_superlink() -> None:
-    """Apply the patch of Flower's SuperLink if its target exists."""
+    """Apply the patches of Flower's SuperLink if their targets exist."""
     with skip_patch_if_target_is_gone("fewer locks of the database"):
+        from fedlocal.flower.deploy.message_storage import patch_message_storage
         from fedlocal.flower.deploy.task_expiry import patch_task_expiry
 
+        # The second is safe only with the first.
+        patch_message_storage()
         patch_task_expiry()

@@ -1,10 +1,16 @@
 """A patched SuperLink looks for expired tasks once a second."""
 
+import pytest
 from flwr.supercore.corestate.sql_corestate import SqlCoreState
 
-from fedlocal.flower.deploy import flower_patches, task_expiry
+from fedlocal.flower.deploy import flower_patches, message_storage, task_expiry
 
 TARGET = "_cleanup_expired_task_tokens"
+
+
+@pytest.fixture(autouse=True)
+def no_other_patch(monkeypatch):
+    monkeypatch.setattr(message_storage, "patch_message_storage", lambda: None)
 
 
 def test_frequent_requests_neither_repeat_nor_postpone_the_search(monkeypatch):
