@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 import fedlocal
+from fedlocal.flower.deploy.allow.app_hash import compute_app_hash
 from fedlocal.utils.version import __version__
 from tests.support.deploy.hosts import LINK, deployed_hosts
 from tests.support.deploy.jobs import (
@@ -20,6 +21,7 @@ from tests.support.deploy.jobs import (
     assert_bits_of_simulation,
     summary,
 )
+from tests.support.deploy.rules import set_rules
 from tests.support.flower.lab import NAMES, Lab
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -127,6 +129,8 @@ def test_a_private_run_with_own_code_is_resumed_and_charged_for_it(place):
         (app := place / LINK / "app").mkdir()
         code = "import strategies\ndef method(lr, period): return strategies.fedavg(lr, period)"
         (app / "mine.py").write_text(code)
+        for name in NAMES:
+            set_rules(place / name / name, f"apps = ['{compute_app_hash(app)}']")
         hosts.start(LINK, *NAMES, supervised=False)
         hosts.until(lambda: "node west: registered" in hosts.log(LINK))
         words = "--folder", "1", "--app", "app", "batch_size=8", *TABLES.split(), *own.split()
