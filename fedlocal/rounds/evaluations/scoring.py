@@ -39,7 +39,6 @@ from fedlocal.rounds.evaluations.model_outputs import (
     compute_model_outputs,
     create_evaluation_rng_key,
 )
-from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.device import to_float64
 from fedlocal.utils.row_indices import Rows
@@ -100,9 +99,7 @@ class Evaluate:
         return Examples(select_rows_keeping_lazy(x, held), select_rows_keeping_lazy(y, held))
 
 
-def sample_train_loss_examples(
-    evaluate: Evaluate, example_indices: IntArray, seed: int
-) -> IntArray:
+def sample_train_loss_examples(evaluate: Evaluate, example_indices: Rows, seed: int) -> Rows:
     """Choose the fixed random subset of `example_indices` that measures the train loss.
 
     The subset has at most `evaluate.train_examples` examples; 0 keeps all of them.
