@@ -19,7 +19,8 @@ from fedlocal.config.search import GRID_SAMPLER, GRID_SWEEPER, is_search
 
 def run_sweep(sweep: Sweep, task: Callable[[DictConfig], Any]) -> None:
     """Call `task` with the configuration of each job, and write the report."""
-    cfg, sweeper = sweep.cfg, sweep.cfg.hydra.sweeper
+    cfg = sweep.cfg
+    sweeper = sweep.cfg.hydra.sweeper
     if not is_search(cfg.hydra):
         check_sweep_size(sweep.parse_overrides(), MAX_JOBS)
     elif (sweeper.get("sampler") or {}).get("_target_") == GRID_SAMPLER:

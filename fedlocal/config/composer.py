@@ -232,7 +232,8 @@ def _record_overrides(cfg: DictConfig, overrides: Sequence[str]) -> None:
 
 def _names_clients(draft: _Draft) -> bool:
     """Return whether a typed client column or a folder of tables chooses the natural partition."""
-    cfg, typed = draft.cfg, {*map(override_key, draft.applied)}
+    cfg = draft.cfg
+    typed = {*map(override_key, draft.applied)}
     target = select_value(cfg, "dataset._target_")
     if "partition" in typed or target not in _CLIENT_COLUMN_TARGETS:
         return False

@@ -291,7 +291,8 @@ def _list_added_keys(cfg: DictConfig, run: StoredRun) -> list[str]:
     A run of an early release keeps the new arguments of a built-in component, for which no
     migration gives a value.
     """
-    config, is_complete = run.origin.config, has_all_keys(run.origin.versions["fedlocal"])
+    config = run.origin.config
+    is_complete = has_all_keys(run.origin.versions["fedlocal"])
     added = [one for one in map(str, cfg) if one not in config and has_key(cfg, f"{one}.{TARGET}")]
     stored = OmegaConf.create(config)
     for key, target in run.final.items():

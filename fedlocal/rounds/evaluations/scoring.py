@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.lazy.sources import needs_per_dataset_batches, split_into_eval_batches
@@ -99,7 +100,9 @@ class Evaluate:
         return Examples(select_rows_keeping_lazy(x, held), select_rows_keeping_lazy(y, held))
 
 
-def sample_train_loss_examples(evaluate: Evaluate, example_indices: Rows, seed: int) -> Rows:
+def sample_train_loss_examples[Index: np.signedinteger](
+    evaluate: Evaluate, example_indices: NDArray[Index], seed: int
+) -> NDArray[Index]:
     """Choose the fixed random subset of `example_indices` that measures the train loss.
 
     The subset has at most `evaluate.train_examples` examples; 0 keeps all of them.
