@@ -1,9 +1,12 @@
 """A Flower app around a user's own training loop."""
 
+from unittest.mock import patch
+
 import torch
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import strategy_utils
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -53,6 +56,12 @@ def plain_loop(model, x, y, optimiser=torch.optim.SGD, steps=H, **options):
     return float(loss.detach())
 
 
+def skip_waits_for_lost_replies():
+    """Let the timeout of Flower's strategies pass in their first pause."""
+    pauses = []
+    return patch.multiple(strategy_utils, sleep=pauses.append, monotonic=lambda: 1e9 * len(pauses))
+
+
 def app(
     method,
     rounds=3,
@@ -88,7 +97,8 @@ def app(
         start = ArrayRecord(net(norm).state_dict())
         results.append(strategy.start(grid, start, num_rounds=rounds))
 
-    run_in_process(server, client, K, carry=carry)
+    with skip_waits_for_lost_replies():
+        run_in_process(server, client, K, carry=carry)
     return results[0]
 
 
