@@ -86,14 +86,12 @@ def time_jobs(*overrides: str) -> np.ndarray:
 
 def show_jobs() -> None:
     """Print the seconds of a further job of three rounds; longer jobs give those of a round."""
-    lengths = [3, 3, 3, 3, 53]
-    grid = "strategy=fedavg,vrl_sgd", "H=5,10"
-    seconds = time_jobs(*grid, f"rounds={','.join(map(str, lengths))}")
-    is_short = np.tile(lengths, 4)[1:] == 3
+    seconds = time_jobs("strategy=fedavg,vrl_sgd", "rounds=3,53", "H=5,10", "lr=0.1,0.05")
+    is_short = np.tile(np.repeat([3, 53], 4), 2)[1:] == 3
     job = seconds[is_short].mean()
     one_round = (seconds[~is_short].mean() - job) / 50
     print(heading(["further job of 3 rounds, s", "round, s", "ratio"]))
-    print(line([f"{job:.2f}", f"{one_round:.3f}", f"{job / one_round:.1f}"]), end="\n\n")
+    print(line([f"{job:.2f}", f"{one_round:.3f}", f"{job / one_round:.2f}"]), end="\n\n")
 
 
 def measure_rounds(rounds: list[int], *overrides: str) -> np.ndarray:
