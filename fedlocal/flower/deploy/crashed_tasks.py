@@ -17,7 +17,9 @@ from fedlocal.flower.wire_numbers import ErrorCode
 def patch_crashed_tasks() -> None:
     """Patch Flower's SuperNode in this process; it handles one message at a time."""
     node: Any = start_client_internal
-    pull, push, insert = node._pull_and_store_message, node._push_messages, node._insert_message
+    pull = node._pull_and_store_message
+    push = node._push_messages
+    insert = node._insert_message
     unanswered = list[Message]()
 
     def pull_and_remember(*, receive: Callable[[], Any], **options: Any) -> int | None:

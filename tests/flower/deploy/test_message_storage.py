@@ -21,7 +21,7 @@ TARGET = "store_message_and_object_tree"
 @pytest.mark.parametrize("is_patched", [False, True])
 def test_a_poll_during_the_storage_finds_nothing(tmp_path, monkeypatch, is_patched):
     monkeypatch.setattr(SqlLinkState, TARGET, getattr(SqlLinkState, TARGET))
-    # As in most requests after `patch_task_expiry`.
+    # Skip the search for expired tasks, as `patch_task_expiry` does in most requests.
     monkeypatch.setattr(SqlLinkState, "_cleanup_expired_task_tokens", lambda _: None)
     if is_patched:
         patch_message_storage()

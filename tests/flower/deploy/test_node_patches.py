@@ -19,6 +19,7 @@ from fedlocal.flower.deploy import flower_patches, node_polling, task_signal, up
 
 TARGETS = {
     "_pull_and_store_message": node,
+    "_push_messages": node,
     "time": node,
     "_send": FleetHttpClient.__base__,
     "make_simple_http_retry_invoker": fleet_http_connection,
