@@ -1,20 +1,13 @@
-"""Remember the user's modules that a configuration has imported, and which of them run again."""
+"""Import the user's data files again for each job, with the files that depend on them."""
 
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from importlib.util import find_spec, module_from_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
-from weakref import WeakSet
 
-from fedlocal.config.module_dependencies import (
-    ImportComparison,
-    find_imported_modules,
-    list_modules_on_path,
-)
-from fedlocal.utils.run_warnings import get_logger
+from fedlocal.runs.record.modules import find_user_modules
 from fedlocal.utils.user_code import (
     get_module_file,
     get_top_level_package,
@@ -23,15 +16,13 @@ from fedlocal.utils.user_code import (
     is_user_file,
 )
 
-log = get_logger(__name__)
-
 _tracked = set[str]()
 # The states in which the import of each top-level package left the generators that it changed.
 _import_states = dict[str, dict[str, Any]]()
-# The modules that the import or the call of a data function has run.
-_data_modules = WeakSet[ModuleType]()
-# Unloaded modules that share state with an earlier import of the data. Each stays here until it has
-# run again, in case it cannot.
+# The modules that the call of a data function has imported.
+_imported_by_calls = set[str]()
+# Unloaded modules that import the data's files. Each stays here until it has run again, in case it
+# cannot.
 _outdated = dict[str, ModuleType]()
 
 
@@ -74,8 +65,7 @@ def track_imports(import_path: str, is_import: bool = True) -> Iterator[None]:
             is_user_file(file, user_packages=()) or (package == root_package and changed)
         ):
             _tracked.add(name)
-            if not is_import:
-                _data_modules.add(sys.modules[name])
+            _imported_by_calls.update([] if is_import else [name])
 
 
 def get_import_rng_states(import_path: str) -> dict[str, Any]:
@@ -108,7 +98,7 @@ def unload_user_modules(target: str) -> dict[str, ModuleType]:
     roots = {*_tracked, target_module} if _can_reload(target_module, target) else _tracked
     prefixes = tuple(f"{name}." for name in roots)
     names = [name for name in [*sys.modules] if f"{name}.".startswith(prefixes)]
-    for name in list_modules_on_path(target, _outdated):
+    for name in [one for one in _outdated if f"{target}.".startswith(f"{one}.")]:
         # The data's own fallback also restores the random generators.
         del _outdated[name]
     return _unload_modules(names)
@@ -134,6 +124,7 @@ def forget_user_modules(kept_packages: Collection[str], known: Collection[str] =
     names = [name for name in files if name in own or name in _tracked]
     _tracked.clear()
     _import_states.clear()
+    _imported_by_calls.clear()
     _outdated.clear()
     return [*_unload_modules(names)]
 
@@ -144,37 +135,26 @@ def _list_compiled_packages(files: Mapping[str, Path]) -> set[str]:
 
 
 def restore_independent_modules(
-    unloaded: Mapping[str, ModuleType], target: str, split_targets: Sequence[str]
+    unloaded: Mapping[str, ModuleType], split_targets: Sequence[str]
 ) -> None:
     """After a new import of the data's module, put back the modules that need not run again.
 
-    This leaves out the modules that the data's files import, also inside functions, and those that
-    share state with them.
+    These are the modules that neither split the data nor import a module that does.
 
     Args:
         unloaded: The result of `unload_user_modules`.
-        target: Dotted path of the data function.
-        split_targets: Dotted paths of further code that splits the data, which is not imported yet.
+        split_targets: Dotted paths of the functions that load and split the data.
     """
-    imported = {name: sys.modules[name] for name in {*_tracked, *unloaded} & sys.modules.keys()}
-    roots = list_modules_on_path(target, imported)
-    _data_modules.update(imported[name] for name in find_imported_modules(roots, imported))
-    splitters = [name for path in split_targets for name in list_modules_on_path(path, unloaded)]
-    data_imports = find_imported_modules([*imported, *splitters], {**unloaded, **imported})
-    others = {name: module for name, module in unloaded.items() if name not in imported}
-    restore_modules(others)
-    _unload_modules([name for name, module in others.items() if module in _data_modules])
-    comparison = ImportComparison(unloaded)
-    while names := [
-        name
-        for name in others.keys() & sys.modules.keys()
-        if name in data_imports
-        or _outdated.get(name) is others[name]
-        or comparison.is_outdated(name)
-    ]:
-        _outdated.update(_unload_modules(names))
-        for name in sorted({*names} - data_imports):
-            log.info("%s is imported again, because it shares state with the data's files", name)
+    packages = {*map(get_top_level_package, unloaded)}
+    imported = {*_tracked, *unloaded} & sys.modules.keys()
+    data = {*imported, *_imported_by_calls}
+    data.update(find_user_modules([*imported, *split_targets], packages, unloaded))
+    # A package precedes its modules.
+    for name in sorted(unloaded.keys() - imported):
+        if data.isdisjoint([name, *find_user_modules([name], packages, unloaded)]):
+            restore_modules({name: unloaded[name]})
+        else:
+            _outdated[name] = unloaded[name]
 
 
 def restore_outdated_modules(name: str) -> bool:
@@ -182,23 +162,15 @@ def restore_outdated_modules(name: str) -> bool:
 
     Returns whether there were any.
     """
-    spec = find_spec(name) if _outdated and name not in sys.modules else None
-    if spec is None or not str(spec.origin).endswith(".py"):
-        return False
-    modules = {name: module_from_spec(spec)} | _outdated
-    missing = find_imported_modules([name], modules) & (_outdated.keys() - sys.modules.keys())
-    # Another working directory may have other files of these names.
-    earlier = {one: _outdated[one] for one in missing if _is_on_search_path(_outdated[one])}
+    files = find_user_modules([name], {*map(get_top_level_package, _outdated)}) if _outdated else {}
+    earlier = {
+        one: _outdated[one]
+        for one in files.keys() & _outdated.keys() - sys.modules.keys()
+        # Another working directory may have other files of these names.
+        if _outdated[one].__file__ == str(files[one])
+    }
     restore_modules(earlier)
     return bool(earlier)
-
-
-def _is_on_search_path(module: ModuleType) -> bool:
-    """Return whether a module's file is in the top-level module or package that an import finds."""
-    if (spec := find_spec(get_top_level_package(module.__name__))) is None:
-        return False
-    places = spec.submodule_search_locations or [str(spec.origin)]
-    return any(Path(vars(module).get("__file__") or "").is_relative_to(one) for one in places)
 
 
 def _unload_modules(names: list[str]) -> dict[str, ModuleType]:

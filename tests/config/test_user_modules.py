@@ -1,4 +1,4 @@
-"""A job imports the data's files again, and other files only if they share state with those."""
+"""A job imports the data's files again, and other files only if they import one of those."""
 
 import gc
 import sys
@@ -64,8 +64,9 @@ def list_test_rows(earlier_draws=0):
     ("top", "imports", "draws"),
     [
         (ONCE, 1, 0),
-        ("from common import SHAPE, double, np", 1, 0),
-        ("import constants; from constants import *", 1, 0),
+        ("import unrelated", 1, 0),
+        ("from common import SHAPE, double, np", 3, 0),
+        ("import constants; from constants import *", 3, 0),
         ("from common import Batch", 3, 0),
         ("from common import RNG; RNG.rand()", 3, 1),
         ("from common import draw; draw()", 3, 1),
@@ -75,6 +76,7 @@ def list_test_rows(earlier_draws=0):
 )
 def test_three_jobs_have_the_split_of_a_script(start_job, here, capsys, top, imports, draws):
     write_function(here, "mine", "import common, constants", SPLIT)
+    (here / "unrelated.py").touch()
     (here / "layers.py").write_text("import common; common.draw()")
     write_model(top)
     assert [start_job()[0] for _ in range(3)] == [list_test_rows(draws)] * 3
@@ -103,21 +105,21 @@ def test_a_constant_that_follows_the_seed_is_imported_again(start_job, here):
         assert start_job(seed=seed)[1] == np.random.RandomState(seed).rand()
 
 
-def test_a_model_in_the_package_of_the_data_runs_once(start_job, here, capsys):
+def test_a_model_in_the_package_of_the_data_runs_in_each_job(start_job, here, capsys):
     (package := here / "study").mkdir()
     (package / "__init__.py").touch()
     (here / "common.py").rename(package / "common.py")
     write_function(package, "mine", "from . import common", SPLIT)
     write_model("from .common import SHAPE", path="study/net.py")
     assert [start_job("study.")[0] for _ in range(3)] == [list_test_rows()] * 3
-    assert capsys.readouterr().out.count("net runs") == 1
+    assert capsys.readouterr().out.count("net runs") == 3
 
 
 def test_a_file_with_shared_state_that_runs_only_once_warns(start_job, here, caplog):
     write_function(here, "mine", "import common", SPLIT)
     write_model(f"import mine; {ONCE}")
     assert [start_job()[0] for _ in range(3)] == [list_test_rows()] * 3
-    assert caplog.text.count("net.build shares state with the data's files, but cannot be") == 2
+    assert caplog.text.count("net.build imports the data's files, but cannot be") == 2
 
 
 def test_a_new_model_may_import_such_a_file(start_job, here, caplog):

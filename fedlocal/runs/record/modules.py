@@ -1,10 +1,9 @@
-"""Digest the user's modules and those that they import, without running any of them."""
+"""Find and digest the user's modules and those that they import, without running any of them."""
 
 import os
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import lru_cache
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
@@ -12,12 +11,8 @@ from pathlib import Path
 from fedlocal.runs.record.comparison import Edits, compare_common_keys
 from fedlocal.runs.record.record import digest_text
 from fedlocal.runs.record.syntax import (
-    UNKNOWN_DIGEST,
     WILDCARD_SUFFIX,
-    digest_syntax_trees,
-    list_imports,
-    parse_source,
-    select_import_time_statements,
+    read_module_source,
 )
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.user_code import (
@@ -36,34 +31,46 @@ _digests_at_import = dict[Path, tuple[object, str]]()
 def digest_user_source_files(
     import_paths: Iterable[str], user_packages: Collection[str]
 ) -> dict[str, str]:
-    """Return the digest of each of the user's files that importing these dotted paths may run.
+    """Return the digest of each file of `find_user_modules`, by its path in its package."""
+    digests = dict[str, str]()
+    for module, file in find_user_modules(import_paths, user_packages).items():
+        name = module.replace(".", "/") + ("/__init__.py" if file.stem == "__init__" else ".py")
+        digests[name] = _combine_digests_if_edited(module, file, read_module_source(file).digest)
+    return digests
+
+
+def find_user_modules(
+    import_paths: Iterable[str], user_packages: Collection[str], computed: Collection[str] = ()
+) -> dict[str, Path]:
+    """Return the file of each of the user's modules that importing these dotted paths may run.
 
     Args:
-        import_paths: Dotted import paths of modules, or of objects in modules.
+        import_paths: Dotted paths of modules, or of objects in modules.
         user_packages: Top-level packages that count as the user's code even if they are installed.
+        computed: The modules for which an import may stand whose whole name is computed.
     """
-    digests = dict[str, str]()
+    files = dict[str, Path]()
     pending = {*import_paths}
     seen = set[str]()
     while pending:
-        path = pending.pop()
-        seen.add(path)
+        seen.add(path := pending.pop())
         if path.endswith(WILDCARD_SUFFIX):
-            pending |= {
-                *_iter_user_submodules(path.removesuffix(WILDCARD_SUFFIX), user_packages)
-            } - seen
+            package = path.removesuffix(WILDCARD_SUFFIX)
+            pending.update(_iter_user_submodules(package, user_packages) if package else computed)
         for module, file in _locate_user_modules(path, user_packages):
-            is_package = file.stem == "__init__"
-            name = module.replace(".", "/") + ("/__init__.py" if is_package else ".py")
-            if name in digests:
-                continue
-            digest, imports = _read_file_digest_and_imports(file)
-            digests[name] = _combine_digests_if_edited(module, file, digest)
-            parent = module if is_package else module.rpartition(".")[0]
-            for imported in imports:
-                with suppress(ImportError):
-                    pending |= {resolve_name(imported, parent)} - seen
-    return digests
+            if module not in files:
+                files[module] = file
+                pending.update(list_absolute_imports(module, file))
+        pending -= seen
+    return files
+
+
+def list_absolute_imports(module: str, file: Path) -> Iterator[str]:
+    """Yield the absolute dotted paths that a module's file imports."""
+    package = module if file.stem == "__init__" else module.rpartition(".")[0]
+    for path in read_module_source(file).imports:
+        with suppress(ImportError):
+            yield path if path == WILDCARD_SUFFIX else resolve_name(path, package)
 
 
 def list_file_edits(code: Mapping[str, str]) -> Edits:
@@ -142,26 +149,6 @@ def _is_file_with_exact_case(path: str) -> bool:
     folder, name = os.path.split(path)
     # A file system may ignore the case that distinguishes a class from its module.
     return os.path.isfile(path) and (name.islower() or name in os.listdir(folder))
-
-
-def _read_file_digest_and_imports(file: Path) -> tuple[str, tuple[str, ...]]:
-    """Return the digest of a Python file's syntax tree, and the dotted paths that it imports.
-
-    A file that cannot be read or parsed gives `UNKNOWN_DIGEST` and no imports.
-    """
-    with suppress(OSError):
-        if file.suffix == ".py":
-            return _parse_digest_and_imports(file.read_bytes())
-    return UNKNOWN_DIGEST, ()
-
-
-@lru_cache(maxsize=4096)
-def _parse_digest_and_imports(source: bytes) -> tuple[str, tuple[str, ...]]:
-    """Return the syntax digest of Python source, and the dotted paths that it imports."""
-    if (module := parse_source(source)) is None:
-        return UNKNOWN_DIGEST, ()
-    statements = select_import_time_statements(module)
-    return digest_syntax_trees(statements), tuple(list_imports(statements))
 
 
 def _combine_digests_if_edited(module_name: str, file: Path, digest: str) -> str:

@@ -6,8 +6,9 @@ import linecache
 import warnings
 from collections.abc import Iterator
 from functools import lru_cache
+from pathlib import Path
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
 from fedlocal.runs.record.record import digest_text
 
@@ -21,8 +22,36 @@ _Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 _function_trees = dict[int, tuple[object, list[ast.AST]]]()
 
 
-@lru_cache(maxsize=32)
-def parse_source(source: str | bytes) -> ast.Module | None:
+class ModuleSource(NamedTuple):
+    """The digest of a module's syntax tree, and the dotted paths that it imports."""
+
+    digest: str = UNKNOWN_DIGEST
+    imports: tuple[str, ...] = ()
+
+
+def read_module_source(file: Path) -> ModuleSource:
+    """Describe a module's file; the digest is unknown if it cannot be read or parsed."""
+    try:
+        return _describe_source(file.read_bytes()) if file.suffix == ".py" else ModuleSource()
+    except OSError:
+        return ModuleSource()
+
+
+@lru_cache(maxsize=4096)
+def _describe_source(source: bytes) -> ModuleSource:
+    if (module := _parse_source(source)) is None:
+        return ModuleSource()
+    # The bodies of `if __name__ == "__main__"` and `if TYPE_CHECKING` do not run at an import.
+    statements = list[ast.AST]()
+    for statement in module.body:
+        if isinstance(statement, ast.If) and ast.unparse(statement.test) in _FALSE_AT_IMPORT:
+            statements += statement.orelse
+        else:
+            statements.append(statement)
+    return ModuleSource(digest_syntax_trees(statements), tuple(list_imports(statements)))
+
+
+def _parse_source(source: str | bytes) -> ast.Module | None:
     """Return the syntax tree of a file; None if it is no valid Python."""
     try:
         # The import has already warned of invalid escape sequences.
@@ -30,20 +59,6 @@ def parse_source(source: str | bytes) -> ast.Module | None:
             return ast.parse(source)
     except SyntaxError, ValueError, RecursionError:
         return None
-
-
-def select_import_time_statements(module: ast.Module) -> list[ast.AST]:
-    """Return the top-level statements that run when a module is imported.
-
-    The bodies of `if __name__ == "__main__"` and `if TYPE_CHECKING` are left out.
-    """
-    statements = list[ast.AST]()
-    for statement in module.body:
-        if isinstance(statement, ast.If) and ast.unparse(statement.test) in _FALSE_AT_IMPORT:
-            statements += statement.orelse
-        else:
-            statements.append(statement)
-    return statements
 
 
 def find_function_asts(function: FunctionType) -> list[ast.AST]:
@@ -65,7 +80,7 @@ def find_function_asts(function: FunctionType) -> list[ast.AST]:
 @lru_cache(maxsize=32)
 def _index_functions(source: str) -> dict[tuple[str, int], list[ast.AST]]:
     """Return the syntax trees of all functions in the source, by (name, first line number)."""
-    module = parse_source(source)
+    module = _parse_source(source)
     functions = dict[tuple[str, int], list[ast.AST]]()
     for node in walk_syntax_trees([module] if module else []):
         if isinstance(node, _Function):
