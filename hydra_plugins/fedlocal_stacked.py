@@ -1,8 +1,6 @@
 """The Hydra plugin `hydra/launcher=stacked`; Hydra looks for launchers only in this package."""
 
-import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from functools import partial
 from math import ceil
 from typing import Any
@@ -37,9 +35,11 @@ class StackedLauncher(LocalLauncher):
         from fedlocal.cli.stacked_sweep import train_jobs_in_lockstep
         from fedlocal.utils.determinism import use_cudnn_determinism
         from fedlocal.utils.interrupt import defer_signals
+        from fedlocal.utils.launchers import set_variables
 
         if signals is None:
-            with _disable_progress_bars(), defer_signals() as signals:
+            # Many of rich's progress bars would overwrite each other.
+            with set_variables({"TTY_COMPATIBLE": "0"}), defer_signals() as signals:
                 return self._run_jobs(jobs, signals)
         setup_globals()
         # The flags belong to the process: a job that ends must leave them to the running jobs.
@@ -90,16 +90,3 @@ class StackedLauncher(LocalLauncher):
         job.return_value = job.return_value()
         callbacks.on_job_end(config=config, job_return=job)
         return job
-
-
-@contextmanager
-def _disable_progress_bars() -> Iterator[None]:
-    """Turn off rich's progress bars: many would overwrite each other."""
-    before = os.environ.get("TTY_COMPATIBLE")
-    os.environ["TTY_COMPATIBLE"] = "0"
-    try:
-        yield
-    finally:
-        os.environ.pop("TTY_COMPATIBLE")
-        if before is not None:
-            os.environ["TTY_COMPATIBLE"] = before

@@ -5,6 +5,7 @@ import signal
 import sys
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from hydra._internal.core_plugins.basic_launcher import BasicLauncher
@@ -133,5 +134,5 @@ class LocalLauncher(BasicLauncher):
         folders = [one.removeprefix(SUBDIR_PREFIX) for one in job[1] if SUBDIR_PREFIX in one]
         number = int(folders[-1]) if folders else job[0]
         overrides = [one for one in job[1] if not is_hydra_override(one)]
-        record_failed_job(self.config.hydra.sweep.dir, number, overrides, exit_code, reason)
+        record_failed_job(Path(self.config.hydra.sweep.dir), number, overrides, exit_code, reason)
         return JobReturn(status=JobStatus.COMPLETED)

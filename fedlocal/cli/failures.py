@@ -1,20 +1,23 @@
-"""Report errors that end a command or a sweep job, with one line and an exit code each."""
+"""Report the errors of a command or a job: a line and an exit code, or a bug's traceback."""
 
-import logging
+import os
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import dropwhile
 from pathlib import Path
+from traceback import FrameSummary, StackSummary, TracebackException, extract_tb
 from typing import Any
 
 from hydra.types import RunMode
 
-from fedlocal.cli.tracebacks import print_traceback
 from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.jobs.job_names import format_varying_settings
 from fedlocal.utils.busy_files import delete_file, delete_folder
+from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.deviations import DeviationRefused
-from fedlocal.utils.errors import HookError
+from fedlocal.utils.errors import HookError, list_causes
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import is_folder_locked
 from fedlocal.utils.launchers import get_rank
@@ -29,18 +32,18 @@ from fedlocal.utils.run_layout import (
     SWEEP,
 )
 from fedlocal.utils.run_warnings import WarningLog
+from fedlocal.utils.user_code import FEDLOCAL_FOLDERS, is_user_file
 
 # Warnings about the command line, which concern all of its jobs.
 COMMAND_WARNINGS = WarningLog()
 # Files that are written before a job starts.
 STARTUP_FILES = (HYDRA_RECORDS, SWEEP, STORED_CONF, FAILED)
+# Environment variable that keeps all frames.
+FULL_TRACEBACK_VARIABLE = "FEDLOCAL_FULL_TRACEBACK"
 
 
 class Diverged(Exception):
-    """Raised when a single run has ended early because its training diverged.
-
-    It is not raised in a sweep, where divergence counts as a job's result.
-    """
+    """A single run's training has diverged. In a sweep, that is a job's result and no error."""
 
 
 def print_notice(text: str) -> None:
@@ -48,119 +51,58 @@ def print_notice(text: str) -> None:
     print(f"fedlocal: {escape_control_characters(text)}", file=sys.stderr)
 
 
-def report_user_error(error: Exception) -> int:
-    """Print an error that the user can fix; return the exit code."""
-    print_notice(format_error_line(error))
-    return 2
-
-
-def handle_job_failure(hydra_config: Any, error: Exception) -> int:
+def handle_job_failure(hydra: Any, error: Exception) -> int:
     """Print why a job failed, and clean up if it never began; return the exit code.
 
-    Args:
-        hydra_config: Hydra's part of the job's configuration.
-        error: The exception that ended the job.
+    `hydra` is Hydra's part of the job's configuration. Only rank 0 writes files.
     """
-    if get_rank():
-        return _handle_rank_failure(error)
-    code = 1
-    reason = str(error)
+    folder = Path(hydra.runtime.output_dir)
+    is_sweep = hydra.mode == RunMode.MULTIRUN and not get_rank()
+    sweep = Path(hydra.runtime.cwd, hydra.sweep.dir) if is_sweep else None
     # A note of several lines is the traceback of another process.
     notes = [note for note in getattr(error, "__notes__", ()) if "\n" not in note]
-    # Keep the sweep's folder: other jobs need it, and in a search it may be empty.
-    is_sweep = hydra_config.mode == RunMode.MULTIRUN
-    sweep = Path(hydra_config.runtime.cwd, hydra_config.sweep.dir) if is_sweep else None
-    if is_out_of_memory(error):
-        remove_unused_folder(Path(hydra_config.runtime.output_dir), sweep)
+    reason = format_error_line(error)
+    code = 1
+    has_traceback = False
+    if lacks_memory := is_out_of_memory(error):
         # Before the rounds nothing else is large.
-        default_notes = ["the data, the model or the graph of the clients is too large"]
-        reason = "; ".join(
-            [f"not enough memory: {format_error_line(error)}", *(notes or default_notes)]
-        )
-    elif isinstance(error, ConfigError):
-        remove_unused_folder(Path(hydra_config.runtime.output_dir), sweep)
+        notes = notes or ["the data, the model or the graph of the clients is too large"]
+        reason = "; ".join([f"not enough memory: {reason}", *notes])
+    elif isinstance(error, ConfigError | HookError | DeviationRefused):
         code = 2
-        reason = format_error_line(error)
-    elif isinstance(error, HookError | DeviationRefused):
-        code = 2
-        reason = format_error_line(error)
-        _write_error_file(Path(hydra_config.runtime.output_dir), reason)
-    elif not isinstance(error, Diverged | RankError):
+    elif has_traceback := not isinstance(error, Diverged | RankError):
         print_traceback(error)
-        reason = "; ".join([f"{type(error).__name__}: {format_error_line(error)}", *notes])
-        if sweep is None:
-            _write_error_file(Path(hydra_config.runtime.output_dir), reason)
-            return code
-    if code == 1:
-        _write_error_file(Path(hydra_config.runtime.output_dir), reason)
+        reason = "; ".join([f"{type(error).__name__}: {reason}", *notes])
+    if not get_rank():
+        if lacks_memory or isinstance(error, ConfigError):
+            # Other jobs need the sweep's folder, which in a search may be empty.
+            remove_unused_folder(folder, sweep)
+        is_refused = isinstance(error, ConfigError) and code == 2
+        if not (is_refused or (folder / SUMMARY).exists() or is_folder_locked(folder)):
+            # The file distinguishes a failed run from a killed one.
+            with suppress(OSError):
+                text = f"{escape_control_characters(reason)}\n"
+                (folder / ERROR).write_text(text, encoding="utf-8", newline="")
     if sweep is not None:
-        record_failed_job(
-            str(sweep), hydra_config.job.num, hydra_config.overrides.task, code, reason
-        )
-    else:
+        record_failed_job(sweep, hydra.job.num, hydra.overrides.task, code, reason)
+    elif not has_traceback:
         print_notice(reason)
     return code
 
 
-def _handle_rank_failure(error: Exception) -> int:
-    """Print the error of a distributed worker other than rank 0, without writing any file.
-
-    Returns:
-        The exit code: 2 for an error that the user can fix, and otherwise 1.
-    """
-    is_refused = isinstance(error, ConfigError | HookError | DeviationRefused)
-    if is_refused or isinstance(error, RankError):
-        print_notice(format_error_line(error))
-    else:
-        print_traceback(error)
-    return 2 if is_refused else 1
-
-
-def _write_error_file(folder: Path, reason: str) -> None:
-    """Write the error into an unfinished run's folder, to distinguish it from a killed run."""
-    if not (folder / SUMMARY).exists() and not is_folder_locked(folder):
-        with suppress(OSError):
-            (folder / ERROR).write_text(
-                f"{escape_control_characters(reason)}\n", encoding="utf-8", newline=""
-            )
-
-
 def record_failed_job(
-    sweep_folder: str, job_number: int, overrides: Sequence[str], exit_code: int, reason: str
+    sweep_folder: Path, number: int, overrides: Sequence[str], exit_code: int, reason: str
 ) -> None:
-    """Print why a sweep job failed, and append the line to the sweep's failed.txt.
-
-    Args:
-        sweep_folder: Path of the sweep's folder.
-        job_number: The job's number.
-        overrides: The job's overrides, of which those that vary in the sweep are shown.
-        exit_code: The job's exit code.
-        reason: The error message.
-    """
+    """Print why a job of a sweep failed, and append the line to the sweep's failed.txt."""
     varying = format_varying_settings(sweep_folder, overrides)
-    line = escape_control_characters(
-        f"job {job_number}{f' ({varying})' if varying else ''}: {reason}"
-    )
+    line = escape_control_characters(f"job {number}{f' ({varying})' if varying else ''}: {reason}")
     print_notice(line)
-    with (Path(sweep_folder) / FAILED).open("a", encoding="utf-8", newline="") as file:
+    with (sweep_folder / FAILED).open("a", encoding="utf-8", newline="") as file:
         file.write(f"{exit_code} in {line}\n")
 
 
-def should_keep_optuna_record(record: logging.LogRecord) -> bool:
-    """Return whether to keep a log record of Hydra's Optuna sweeper; this is a logging filter.
-
-    It drops only the complaint that a job returned None, since fedlocal has already reported that
-    job's error.
-    """
-    return "Got 'None'" not in record.getMessage()
-
-
 def collect_failed_job_exit_codes(sweep_folder: Path) -> list[int]:
-    """Return the exit codes of the jobs that failed.txt in the sweep's folder lists.
-
-    The file is deleted if all these jobs have a result anyway, which happens when they had finished
-    before and only an attempt to extend them failed.
-    """
+    """Return the exit codes in a sweep's failed.txt; delete it if all its jobs have a result."""
     file = sweep_folder / FAILED
     if not file.exists():
         return []
@@ -188,3 +130,52 @@ def remove_unused_folder(folder: Path, stop_at: Path | None = None) -> None:
         if path == cwd or (stop_at and path.resolve() == stop_at.resolve()) or any(path.iterdir()):
             break
         path.rmdir()
+
+
+def print_traceback(error: BaseException) -> None:
+    """Print an exception with its notes, and the exceptions that led to it.
+
+    If it passed through the user's code, each traceback begins at the user's first frame and omits
+    fedlocal's frames.
+    """
+
+    def is_users(frame: FrameSummary) -> bool:
+        # Generated code and compiled extensions have names such as <string> and lib.pyx.
+        return Path(frame.filename).is_absolute() and is_user_file(frame.filename)
+
+    report = TracebackException.from_exception(error)
+    frames = (one for cause in list_causes(error) for one in extract_tb(cause.__traceback__))
+    if not any(map(is_users, frames)) or os.environ.get(FULL_TRACEBACK_VARIABLE, "") not in (
+        "",
+        "0",
+    ):
+        report.print()
+        return
+    for part in (parts := [report]):
+        shown = dropwhile(lambda frame: not is_users(frame), part.stack)
+        part.stack = StackSummary(x for x in shown if not x.filename.startswith(FEDLOCAL_FOLDERS))
+        parts += filter(None, (part.__cause__, part.__context__))
+    report.print()
+    kind = type(error.obj) if isinstance(error, AttributeError) else object
+    if (fields := getattr(kind, "_fields", ())) and kind.__module__.startswith("fedlocal."):
+        near = did_you_mean(getattr(error, "name", None) or "", fields)
+        print(f"The attributes of this object are {', '.join(fields)}{near}", file=sys.stderr)
+    hint = f"(fedlocal's own frames are hidden; {FULL_TRACEBACK_VARIABLE}=1 shows them)"
+    print(hint, file=sys.stderr)
+
+
+@contextmanager
+def shorten_warnings() -> Iterator[None]:
+    """Within the context, show fedlocal's `UserWarning`s without file name and source line."""
+    original = warnings.formatwarning
+
+    def format_warning(message: object, category: type, filename: str, *place: Any) -> str:
+        if category is UserWarning and filename.startswith(FEDLOCAL_FOLDERS):
+            return f"fedlocal: {escape_control_characters(str(message))}\n"
+        return original(message, category, filename, *place)  # type: ignore[arg-type]
+
+    warnings.formatwarning = format_warning
+    try:
+        yield
+    finally:
+        warnings.formatwarning = original

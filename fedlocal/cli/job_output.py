@@ -1,5 +1,6 @@
 """Print what the command shows before and after the rounds of a job."""
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -30,27 +31,14 @@ from fedlocal.utils.run_layout import SUMMARY
 
 
 def print_job_startup_notes(job: Job, run_metadata: dict[str, Any], sweep_name: str | None) -> None:
-    """Print notes on a job before its training starts.
-
-    One note counts the examples that several clients hold, if any. A single run (`sweep_name` is
-    None) also describes its aggregation rule. On Flower it prints the run's banner too, from the
-    name and configuration in `run_metadata`.
-    """
-    if job.num_redundant_examples and NOTICES.is_new(
-        f"{job.num_shared_examples} {job.num_redundant_examples}"
-    ):
-        shared = (
-            "1 example is"
-            if job.num_shared_examples == 1
-            else f"{job.num_shared_examples} examples are"
-        )
-        copies = (
-            "1 copy" if job.num_redundant_examples == 1 else f"{job.num_redundant_examples} copies"
-        )
+    """Print a job's copies of examples; for a single run its aggregation rule, too."""
+    shared, copies = job.num_shared_examples, job.num_redundant_examples
+    if copies and NOTICES.is_new(f"{shared} {copies}"):
         print(
-            f"{shared} held by more than one client, with {copies} in addition to the originals;"
-            " weights by example count are split among the copies, so that each example counts"
-            " once"
+            f"{shared} {'example is' if shared == 1 else 'examples are'} held by more than one"
+            f" client, with {copies} {'copy' if copies == 1 else 'copies'} in addition to the"
+            " originals; weights by example count are split among the copies, so that each example"
+            " counts once"
         )
     if sweep_name is not None:
         return
@@ -60,6 +48,21 @@ def print_job_startup_notes(job: Job, run_metadata: dict[str, Any], sweep_name: 
     if job.engine is not None:
         # The output of the engine's server process is not shown.
         print_run_banner(job, run_metadata)
+
+
+def _describe_goal_outcome(goal: Goal, history: list[Row]) -> Iterator[str]:
+    """Yield whether the run reached its target, and whether early stopping ended it."""
+    if budget := find_budget(goal):
+        spent = history[-1][budget.column]
+        yield f"by round {len(history)}, the run spent {spent:g} of its budget of {budget}"
+        return
+    rows = [row for row in history if row.get(goal.column) is not None]
+    if goal.target is not None:
+        first = goal.summary(rows)["rounds_to_target"]
+        outcome = "was not reached" if first is None else f"was reached in round {first}"
+        yield f"the target {goal.column} of {goal.target:g} {outcome}"
+    if goal.met(rows) and not (goal.stop and goal.reached(rows[-1])):
+        yield f"early stopping, because {goal.column} no longer improved"
 
 
 def print_result(
@@ -104,7 +107,8 @@ def print_result(
             print(f"test_* and validation_* {meaning}")
         if isinstance(job.simulation, Simulation) and (executor := job.simulation.runner.about):
             print(format_execution_notice(executor))
-        _print_goal_outcome(job.simulation.goal, history)
+        for line in _describe_goal_outcome(job.simulation.goal, history):
+            print(escape_control_characters(f"goal: {line}"))
         if PUBLISHED in run_metadata:
             show_run_against_published(folder)
         if isinstance(job.simulation, Simulation):
@@ -113,7 +117,12 @@ def print_result(
     else:
         name = format_job_log_label(folder, run_metadata, sweep_name)
     scores = read_selected_scores(summary, history)
-    row = _mask_misleading_metrics(job, history[-1] | scores, summary)
+    row = history[-1] | scores
+    # These scores would mislead in a comparison of runs.
+    if summary.get("own_models") in SCORE_MEANINGS:
+        row = mask_incomparable_metrics(row, summary)
+    if isinstance(job.test_part, Site):
+        row = row | {"client_accuracy_mean": None}
     selected = f"best round {summary['best_round']}: " if scores else ""
     print(
         escape_control_characters(
@@ -122,39 +131,3 @@ def print_result(
         )
     )
     return name
-
-
-def _print_goal_outcome(goal: Goal, history: list[Row]) -> None:
-    """Print whether the run reached its target, and whether early stopping ended it."""
-    if budget := find_budget(goal):
-        spent = history[-1][budget.column]
-        print(f"goal: by round {len(history)}, the run spent {spent:g} of its budget of {budget}")
-        return
-    rows = [row for row in history if row.get(goal.column) is not None]
-    if goal.target is not None:
-        first = goal.summary(rows)["rounds_to_target"]
-        outcome = "was not reached" if first is None else f"was reached in round {first}"
-        print(
-            escape_control_characters(
-                f"goal: the target {goal.column} of {goal.target:g} {outcome}"
-            )
-        )
-    if goal.met(rows) and not (goal.stop and goal.reached(rows[-1])):
-        print(
-            escape_control_characters(
-                f"goal: early stopping, because {goal.column} no longer improved"
-            )
-        )
-
-
-def _mask_misleading_metrics(job: Job, row: Row, summary: dict[str, Any]) -> Row:
-    """Return a round's metrics with None for those that would mislead in a comparison of runs.
-
-    These are the scores that reports hide for a run without a global model, and the mean client
-    accuracy if one client is held out as the test set.
-    """
-    if summary.get("own_models") in SCORE_MEANINGS:
-        row = mask_incomparable_metrics(row, summary)
-    if isinstance(job.test_part, Site):
-        row = row | {"client_accuracy_mean": None}
-    return row

@@ -64,6 +64,14 @@ def run_in_processes[T](
     Raises:
         Interrupted: A signal arrived, and the jobs that ran have ended because of it.
     """
+
+    def run_with_share(job: Job[T], gpu: GpuShare | None, signals: list[int]) -> T:
+        divide_threads_among_processes(num_parallel)
+        # If `device` has an index, all jobs may be on that GPU.
+        os.environ[MEMORY_SHARE_VARIABLE] = str(1 / num_parallel)
+        os.environ.update(gpu.to_environment() if gpu else {})
+        return job(signals)
+
     waiting = deque(range(len(jobs)))
     results = dict[int, T]()
     running = dict[Connection, _RunningJob]()
@@ -74,9 +82,7 @@ def run_in_processes[T](
                 while waiting and len(running) < num_parallel:
                     index = waiting.popleft()
                     gpu = gpus and gpus.choose_share(one.gpu for one in running.values() if one.gpu)
-                    pipe, process = _start_process(
-                        partial(_run_with_resource_share, jobs[index], num_parallel, gpu)
-                    )
+                    pipe, process = _start_process(partial(run_with_share, jobs[index], gpu))
                     running[pipe] = _RunningJob(index, process, gpu)
                 ready = wait([*running], POLL_SECONDS)
                 for pipe in [one for one in running if one in ready]:
@@ -106,7 +112,12 @@ def _create_gpu_pool(num_parallel: int) -> GpuPool | None:
 
     A child process queries them, because this process must not initialize the GPU driver.
     """
-    pipe, process = _start_process(_measure_free_gpu_memory)
+
+    def measure(_: list[int]) -> list[float]:
+        with warnings.catch_warnings(action="ignore"):
+            return measure_free_gpu_fractions()
+
+    pipe, process = _start_process(measure)
     try:
         free = pipe.recv()
     except EOFError:
@@ -115,30 +126,6 @@ def _create_gpu_pool(num_parallel: int) -> GpuPool | None:
     # Its memory on the GPUs is free once it has ended.
     process.join()
     return GpuPool(free, num_parallel) if free else None
-
-
-def _measure_free_gpu_memory(deferred_signals: list[int]) -> list[float]:
-    """Return the fraction of each GPU's memory that is free.
-
-    `deferred_signals` is unused; every function that is run in a child process receives it.
-    """
-    with warnings.catch_warnings(action="ignore"):
-        return measure_free_gpu_fractions()
-
-
-def _run_with_resource_share[T](
-    job: Job[T], num_parallel: int, gpu: GpuShare | None, deferred_signals: list[int]
-) -> T:
-    """Run one of `num_parallel` parallel jobs with its share of the CPU cores and GPU memory.
-
-    `gpu` is the GPU assigned to the job, if any. `deferred_signals`, the list that collects this
-    process's interrupt signals, is passed on to the job.
-    """
-    divide_threads_among_processes(num_parallel)
-    # If `device` has an index, all jobs may be on that GPU.
-    os.environ[MEMORY_SHARE_VARIABLE] = str(1 / num_parallel)
-    os.environ.update(gpu.to_environment() if gpu else {})
-    return job(deferred_signals)
 
 
 def _start_process(job: Job[Any]) -> tuple[Connection, Any]:
@@ -158,7 +145,12 @@ def _run_child_job(job: Job[Any], pipe: Connection) -> None:
     Interrupt signals are collected in a list that the job gets. If the job stops for one, the
     process exits without a result. It also exits when its parent dies.
     """
-    Thread(target=_exit_when_parent_dies, daemon=True).start()
+
+    def exit_with_parent(parent: Any) -> None:
+        parent.join()
+        os._exit(1)
+
+    Thread(target=exit_with_parent, args=[parent_process()], daemon=True).start()
     deferred_signals: list[int] = []
     for number in INTERRUPT_SIGNALS:
         # A terminal and a cluster's scheduler may signal all processes, and the parent once more.
@@ -169,11 +161,3 @@ def _run_child_job(job: Job[Any], pipe: Connection) -> None:
         pipe.send(job(deferred_signals))
     except Interrupted as stop:
         sys.exit(stop.code)
-
-
-def _exit_when_parent_dies() -> None:
-    """Wait until the parent process has died, then exit this process at once."""
-    parent = parent_process()
-    assert parent is not None
-    parent.join()
-    os._exit(1)

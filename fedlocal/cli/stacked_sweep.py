@@ -19,13 +19,7 @@ from fedlocal.utils.interrupt import Interrupted
 
 
 def enable_cross_job_batching(job: Job, config: Mapping[str, Any], folder_name: str) -> Job:
-    """Return the job with a runtime that batches its clients with those of compatible jobs.
-
-    Args:
-        job: The job; returned unchanged if it cannot be batched.
-        config: Its resolved configuration, which decides which jobs are compatible.
-        folder_name: The name of its folder.
-    """
+    """Return the job with a runtime that batches it with jobs of a compatible `config`, if any."""
     sim = job.simulation
     if job.engine is not None or not isinstance(sim, Simulation):
         return job

@@ -7,12 +7,7 @@ from pathlib import Path
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.jobs.provenance import has_rounds, list_source_edits, load_origin
-from fedlocal.runs.record.comparison import (
-    RERUN_ADVICE,
-    STALE_ADVICE,
-    drop_accepted_edits,
-    join_differences,
-)
+from fedlocal.runs.record.comparison import STALE_ADVICE, drop_accepted_edits, join_differences
 from fedlocal.runs.record.modules import list_file_edits
 from fedlocal.runs.record.record import load_record
 from fedlocal.utils.folder_lock import is_folder_locked
@@ -43,9 +38,7 @@ def resolve_stale_runs(folders: Iterable[Path], is_strict: bool, reruns: bool) -
             " its rounds would spend the budget twice; undo the edit, or run in another folder"
         )
     if is_strict and not reruns:
-        # A private run does not allow checkpoint.strict=false.
-        advice = RERUN_ADVICE if private else STALE_ADVICE
-        raise ConfigError(f"{_name_runs([*edits])} a run of other code: {files}; {advice}")
+        raise ConfigError(f"{_name_runs([*edits])} a run of other code: {files}; {STALE_ADVICE}")
     if reruns:
         if busy := [*filter(is_folder_locked, edits)]:
             raise ConfigError(f"{_name_runs(busy)} a run that is in use; wait for it")

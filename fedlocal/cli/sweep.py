@@ -1,7 +1,7 @@
 """Open a sweep in its folder, and compose its jobs."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
@@ -14,6 +14,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal.cli.failures import remove_unused_folder
 from fedlocal.cli.stale_runs import resolve_stale_runs
 from fedlocal.config.composer import compose_run, compose_sweep
+from fedlocal.config.errors import COMPOSITION_ERRORS
 from fedlocal.config.merging import locate_option_files
 from fedlocal.config.overrides import STORED_CONF_KEY, list_overrides, override_key, quote_for_hydra
 from fedlocal.config.search import is_search
@@ -25,6 +26,10 @@ from fedlocal.utils.run_layout import STORED_CONF
 # Requeues are limited: a job may never reach its first checkpoint.
 MAX_REQUEUES = 20
 _REQUEUE_KEY = "hydra.launcher.max_num_timeout"
+# The overrides of a job.
+Overrides = Sequence[str]
+# Returns the configuration of a job; None if it has none.
+Composer = Callable[[Overrides], DictConfig | None]
 
 
 @dataclass
@@ -84,6 +89,11 @@ class Sweep:
         listed = [f"{key}={value}" for key, value in (sweeper.get("params") or {}).items()]
         parser = OverridesParser.create(cast(ConfigLoader, self.loader))
         return parser.parse_overrides([*listed, *list_overrides(self.cfg)])
+
+    def compose_job(self, job: Overrides) -> DictConfig | None:
+        """Return the configuration of a job; None if its overrides are invalid."""
+        with suppress(*COMPOSITION_ERRORS):
+            return self.loader.load_sweep_config(self.cfg, [*job])
 
     def resolve_stale_runs(self, folders: Sequence[Path]) -> list[Path]:
         """See `resolve_stale_runs`."""

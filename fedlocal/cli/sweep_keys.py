@@ -1,25 +1,36 @@
-"""Give each key of a grid sweep to the swept options that have it."""
+"""List the jobs of a grid sweep, each with the keys that its options have.
+
+With `strategy=fedavg,fedprox strategy.mu=0.1`, FedAvg's job loses `strategy.mu`.
+"""
 
 import re
 import sys
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
+from itertools import product
 
 from omegaconf import DictConfig, OmegaConf
 
+from fedlocal.cli.failures import COMMAND_WARNINGS
+from fedlocal.cli.grid import expand_grid, list_values
 from fedlocal.cli.libraries import import_libraries_and_freeze_gc
-from fedlocal.cli.sweep_jobs import Job
+from fedlocal.cli.sweep import Overrides, Sweep
 from fedlocal.config.composer import compose_run, read_notes
-from fedlocal.config.errors import COMPOSITION_ERRORS, ConfigError
-from fedlocal.config.known_keys import BUILTIN_TARGET_PREFIXES, read_top_level_names
-from fedlocal.config.overrides import flatten_unresolved, list_overrides, override_key
+from fedlocal.config.errors import COMPOSITION_ERRORS, ConfigError, instantiate_group
+from fedlocal.config.known_keys import is_builtin_target, read_top_level_names
+from fedlocal.config.overrides import flatten_unresolved, list_overrides, override_key, select_value
 from fedlocal.config.per_strategy import (
+    describe_unused_setting,
     parse_strategy_setting,
-    select_strategy_overrides,
+    select_own_overrides,
 )
+from fedlocal.config.stored_conf import shares_hold_out
+from fedlocal.config.target_lookup import locate_target
 from fedlocal.utils.escaping import is_number
-from fedlocal.utils.run_warnings import silence_warnings
+from fedlocal.utils.run_layout import STORED_CONF
+from fedlocal.utils.run_warnings import LOG_CATEGORY, silence_warnings
 from fedlocal.utils.spelling import to_stored_spelling
 
 # The overrides of a job that decide which keys it has.
@@ -27,13 +38,18 @@ Options = tuple[str, ...]
 # An override of a nested key without a `+` or `~`, as in `model.hidden=8`.
 _NESTED = re.compile(r"(?!hydra\.|per_strategy\.)(\w+@)?\w+(\.\w+)+=")
 _TARGET = re.compile(r"\+{0,2}(\w+)(\.own)?\._target_=")
+_CLIENTS, _METRIC = "evaluate.clients", "goal.metric"
+_CLIENT_ACCURACY = "client_accuracy_mean"
+# The overrides that choose a method, and so whether it is personalized.
+_METHOD_KEYS = (
+    "strategy", "strategy._target_", "companion", "mixing", "experiment", "model.personal",
+    "model.buffers",
+)  # fmt: skip
 
 
 @dataclass
 class _JobKeys:
-    """The config keys of the sweep jobs that share one combination of group options.
-
-    An example of a combination is `strategy=fedprox model=cnn`.
+    """The keys of the jobs that share their options, such as `strategy=fedprox model=cnn`.
 
     Attributes:
         known: All keys that these jobs have.
@@ -52,14 +68,27 @@ class _JobKeys:
         return key not in self.missing and (key in self.given or key in self.known)
 
 
-def may_select_config_group_option(override: str) -> bool:
-    """Return whether an override may select a config group's option or a `_target_`.
+def list_jobs(sweep: Sweep) -> tuple[list[list[str]], list[str]]:
+    """Return the overrides of all jobs, with their baselines; and messages for the user."""
+    jobs = drop_target_from_builtin_jobs(expand_grid(sweep.parse_overrides()))
+    jobs, notes = _drop_missing_keys(jobs, sweep)
+    if has_baselines := sweep.cfg.get("baselines") is True:
+        # It imports torch.
+        from fedlocal.cli.baseline_jobs import add_baselines
 
-    Such an override, like `strategy=fedprox`, decides which keys a job has. Since users can add
-    groups, every undotted key with a non-numeric value counts.
-    """
-    key, _, value = override.partition("=")
-    return key.endswith("._target_") or ("." not in key.partition("@")[0] and not is_number(value))
+        jobs = [[one for one in job if one.lower() != "baselines=true"] for job in jobs]
+        jobs, more = add_baselines(jobs, sweep.cfg, sweep.compose_job)
+        notes += more
+    given = dict.fromkeys(one for job in jobs for one in job)
+    jobs = [[*job] for job in dict.fromkeys((*select_own_overrides(job),) for job in jobs)]
+    used = {one for job in jobs for one in job}
+    unused = filter(None, (parse_strategy_setting(one) for one in given if one not in used))
+    warnings = dict.fromkeys(map(describe_unused_setting, unused), LOG_CATEGORY)
+    COMMAND_WARNINGS.extend(warnings)
+    if not has_baselines and shares_hold_out(sweep.folder / STORED_CONF):
+        added = _share_hold_out(jobs, sweep)
+        jobs = [[*job, *added] for job in jobs]
+    return jobs, [*notes, *warnings]
 
 
 def drop_target_from_builtin_jobs(jobs: Sequence[list[str]]) -> list[list[str]]:
@@ -94,232 +123,197 @@ def drop_target_from_builtin_jobs(jobs: Sequence[list[str]]) -> list[list[str]]:
     return [[*job] for job in dict.fromkeys(routed)] if admitted else [*jobs]
 
 
-class SweepOverrideRouter:
-    """Passes each override of a grid sweep only to the jobs whose configuration has its key.
+def _drop_missing_keys(
+    jobs: Sequence[list[str]], sweep: Sweep
+) -> tuple[list[list[str]], list[str]]:
+    """Remove from each job the keys that its options lack; return the distinct jobs, and messages.
 
-    With `strategy=fedavg,fedprox strategy.mu=0.1`, for example, `strategy.mu` is removed from the
-    FedAvg job, where Hydra would reject it.
+    A key that no job has stays, so that composing the jobs reports it.
+
+    Raises:
+        ConfigError: An option has a key under a longer name or another path.
     """
-
-    def __init__(self, sweep: DictConfig, planned: Sequence[Job], typed: Collection[str]) -> None:
-        """Create a router for one sweep.
-
-        Args:
-            sweep: Configuration of the sweep.
-            planned: A job for each combination of options in the experiment's own grid, with the
-                keys of that grid that the user has not typed.
-            typed: The keys on the command line.
-        """
-        self._places = list_overrides(sweep, "hydra")
-        self._experiment_jobs = planned
-        self._command_line_keys = typed
-        launcher = sweep.hydra.launcher
-        is_parallel = ".fedlocal_" in launcher._target_ and launcher.n_jobs != 1
-        self._forks = is_parallel and sys.platform == "linux"
-        self._inspected: dict[tuple[str, ...], _JobKeys] = {}
-
-    def route(self, jobs: Sequence[list[str]]) -> tuple[list[list[str]], list[str]]:
-        """Remove from each job the keys that its options lack; return (distinct jobs, messages).
-
-        A key that no job has stays, so that composing the jobs reports it.
-
-        Raises:
-            ConfigError: An option has a key under a longer name or another path.
-        """
-        selectors = {*filter(may_select_config_group_option, {one for job in jobs for one in job})}
-        chosen = [tuple(one for one in job if one in selectors) for job in jobs]
-        examples: dict[Options, Job] = {}
-        for options, job in zip(chosen, jobs, strict=True):
-            examples.setdefault(options, job)
-        if not self._needs_routing(examples):
-            return [*jobs], []
-        keys_by_options = {options: self._inspect_keys(job) for options, job in examples.items()}
-        missing = sorted({key for keys in keys_by_options.values() for key in keys.missing})
-        lines = {
-            key: line
-            for key in missing
-            if (line := self._explain_dropped_key(key, keys_by_options))
-        }
-        dropped = {options: one.missing & lines.keys() for options, one in keys_by_options.items()}
-        # With its sign, the key of a `+` or `~` is never dropped.
-        routed = dict.fromkeys(
-            tuple(one for one in job if one.partition("=")[0] not in dropped[options])
-            for options, job in zip(chosen, jobs, strict=True)
-        )
-        return [[*job] for job in routed], [*lines.values()]
-
-    def _needs_routing(self, examples: dict[Options, Job]) -> bool:
-        """Return whether a swept option lacks an overridden key.
-
-        `examples` has one job per combination of options. Each option is composed only once,
-        since composing all combinations would delay the first job.
-        """
-        if len(examples) < 2 and not any(map(_NESTED.match, next(iter(self._experiment_jobs), ()))):
-            return False
-        seen = set[str]()
-        for options, job in examples.items():
-            if not seen.issuperset(options):
-                if self._inspect_keys(job).missing:
-                    return True
-                seen.update(options)
-        return False
-
-    def _explain_dropped_key(self, key: str, keys_by_options: dict[Options, _JobKeys]) -> str:
-        """Return a message that names the options without a key; "" if the key must stay."""
-        holders = {options: keys for options, keys in keys_by_options.items() if keys.has(key)}
-        lacking = {
-            options: keys for options, keys in keys_by_options.items() if key in keys.missing
-        }
-        if not holders:
-            # A misspelled option may be the one with the key.
-            for error in (keys.error for keys in keys_by_options.values() if keys.error):
-                raise error
-            return self._explain_dropped_experiment_key(key, lacking)
-        names = dict[str, None]()
-        for options, keys in lacking.items():
-            nearest = _find_nearest_options(options, holders)
-            name = _format_differing_options(options, nearest[0])
-            shared = set[str].intersection(*(holders[one].known for one in nearest))
-            _reject_dropping_key_with_synonym(
-                key, name, keys.known - shared - keys.given - keys.missing
+    inspect = cache(partial(_inspect_job, sweep))
+    selectors = {*filter(_may_select_option, {one for job in jobs for one in job})}
+    chosen = [tuple(one for one in job if one in selectors) for job in jobs]
+    examples = dict[Options, Options]()
+    # Composing all combinations would delay the first job, so one job stands for each option.
+    firsts = dict[str, Options]()
+    for options, job in zip(chosen, jobs, strict=True):
+        if options not in examples:
+            examples[options] = (*job,)
+            firsts = dict.fromkeys(options, (*job,)) | firsts
+    planned = _list_planned_jobs(sweep)
+    is_plain = len(examples) < 2 and not any(map(_NESTED.match, planned[0]))
+    if is_plain or not any(inspect(job).missing for job in firsts.values()):
+        return [*jobs], []
+    keys = {options: inspect(job) for options, job in examples.items()}
+    lines = dict[str, str]()
+    for key in sorted({key for one in keys.values() for key in one.missing}):
+        lacking = [options for options in keys if key in keys[options].missing]
+        if holders := [options for options in keys if keys[options].has(key)]:
+            names = dict.fromkeys(_name_lacking_option(key, one, holders, keys) for one in lacking)
+            lines[key] = (
+                f"{key} goes only to the options that have it, and not to {', '.join(names)}"
             )
-            names[name] = None
-        return f"{key} goes only to the options that have it, and not to {', '.join(names)}"
-
-    def _explain_dropped_experiment_key(self, key: str, lacking: Iterable[Options]) -> str:
-        """Return a message on an experiment's key that only a replaced option has; else "".
-
-        `lacking` lists the combinations of options that do not have the key.
-        """
-        if key in self._command_line_keys:
-            return ""
-        for job in self._experiment_jobs:
-            if key in map(override_key, job) and self._inspect_keys(job).has(key):
-                differences = [one for options in lacking for one in options if one not in job]
-                same_group = [
-                    one
-                    for one in differences
-                    if override_key(one) == key.rpartition("@")[2].partition(".")[0]
-                ]
-                names = ", ".join(dict.fromkeys(same_group or differences))
-                return f"the experiment's {key} is dropped, because it is no key of {names}"
-        return ""
-
-    def _inspect_keys(self, job: Job) -> _JobKeys:
-        """Return which keys a job has and lacks, or its composition error; cached per job."""
-        if (*job,) not in self._inspected:
-            try:
-                self._inspected[(*job,)] = self._read_keys(job)
-            except COMPOSITION_ERRORS as error:
-                self._inspected[(*job,)] = _JobKeys(error=error)
-        return self._inspected[(*job,)]
-
-    def _read_keys(self, job: Job) -> _JobKeys:
-        """Compose a job to find which keys it has, sets and lacks."""
-        strategies = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
-        if strategies:
-            job = select_strategy_overrides(job, strategies[-1])
-        missing = list[str]()
-        with silence_warnings():
-            cfg = compose_run([*self._places, *job], missing)
-        settings = flatten_unresolved(cfg)
-        dropped = [key for key, is_checked in read_notes(cfg.hydra).dropped.items() if is_checked]
-        keys = _JobKeys(
-            known={*settings},
-            given={
-                setting.key if (setting := parse_strategy_setting(one)) else override_key(one)
-                for one in job
-            },
-            missing={*map(override_key, missing), *dropped},
-        )
-        nested_keys = {override_key(one) for one in job if _NESTED.match(one)}
-        nested_keys = {key for key in nested_keys | keys.missing if not key.endswith("_")}
-        for group in {key.rpartition(".")[0] for key in nested_keys}:
-            if not str(settings.get(f"{group}._target_", BUILTIN_TARGET_PREFIXES[0])).startswith(
-                BUILTIN_TARGET_PREFIXES
-            ):
-                group_keys = {key for key in nested_keys if key.rpartition(".")[0] == group}
-                self._apply_signature(keys, cfg, group, group_keys)
-        return keys
-
-    def _apply_signature(
-        self, keys: _JobKeys, cfg: DictConfig, group: str, group_keys: set[str]
-    ) -> None:
-        """Update `keys` in place from the signature of the user's `_target_` in a group.
-
-        `group_keys` has the dotted keys that the job or its experiment sets in that group.
-        """
-        import_libraries_and_freeze_gc()
-        read = partial(_list_target_parameter_keys, cfg, group, group_keys)
-        accepted = _call_in_subprocess(read) if self._forks else read()
-        if accepted is not None:
-            keys.known |= accepted
-            keys.missing = (keys.missing | group_keys) - accepted
+            continue
+        # A misspelled option may be the one with the key.
+        for error in filter(None, (one.error for one in keys.values())):
+            raise error
+        owners = (job for job in planned if key in map(override_key, job) and inspect(job).has(key))
+        if key not in map(override_key, list_overrides(sweep.cfg)) and (job := next(owners, None)):
+            replacing = [one for options in lacking for one in options if one not in job]
+            group = key.rpartition("@")[2].partition(".")[0]
+            names = dict.fromkeys([x for x in replacing if override_key(x) == group] or replacing)
+            lines[key] = (
+                f"the experiment's {key} is dropped, because it is no key of {', '.join(names)}"
+            )
+    dropped = {options: one.missing & lines.keys() for options, one in keys.items()}
+    # With its sign, the key of a `+` or `~` is never dropped.
+    routed = dict.fromkeys(
+        tuple(one for one in job if one.partition("=")[0] not in dropped[options])
+        for options, job in zip(chosen, jobs, strict=True)
+    )
+    return [[*job] for job in routed], [*lines.values()]
 
 
-def _list_target_parameter_keys(
-    cfg: DictConfig, group: str, given_keys: set[str]
-) -> set[str] | None:
-    """Return the parameters of a config group's `_target_`, as keys like "model.width".
+def _may_select_option(override: str) -> bool:
+    """Return whether an override may decide which keys a job has, as `strategy=fedprox` does.
 
-    A target with `**kwargs` also accepts all of `given_keys`, the dotted keys that the job sets in
-    this group. The result is None if the target cannot be imported.
+    Since users can add groups, every undotted key with a non-numeric value counts.
     """
-    # It imports torch.
+    key, _, value = override.partition("=")
+    return key.endswith("._target_") or ("." not in key.partition("@")[0] and not is_number(value))
+
+
+def _list_planned_jobs(sweep: Sweep) -> list[Options]:
+    """Return a job for each combination of options in the experiment's own grid."""
+    overrides = sweep.parse_overrides()
+    count = len(overrides) - len(list_overrides(sweep.cfg))
+    typed = {one.key_or_group: one for one in overrides[count:]}
+    axes = list[list[str]]()
+    for one in (*filter(None, [typed.get("experiment")]), *overrides[:count]):
+        values = list_values(one)
+        is_option = any(map(_may_select_option, values))
+        if is_option or one.key_or_group not in typed:
+            axes.append(values if is_option else values[:1])
+    return [*product(*axes)]
+
+
+def _name_lacking_option(
+    key: str, options: Options, holders: Sequence[Options], keys: Mapping[Options, _JobKeys]
+) -> str:
+    """Return the choices by which `options` differ from the nearest of a key's `holders`.
+
+    Raises:
+        ConfigError: They have an unset key with a longer name, as `local_momentum` for `momentum`.
+    """
+    distances = {other: len({*options} - {*other}) for other in holders}
+    least = min(distances.values())
+    nearest = [other for other in holders if distances[other] == least]
+    option = " ".join(one for one in options if one not in nearest[0])
+    shared = set[str].intersection(*(keys[one].known for one in nearest))
+    unset = keys[options].known - shared - keys[options].given - keys[options].missing
+    name = to_stored_spelling(key.rpartition(".")[2])
+    similar = (x for x in unset if not x.endswith("_") and f"_{name}_" in f"_{x.split('.')[-1]}_")
+    if others := " and ".join(sorted(similar)):
+        raise ConfigError(
+            f"{option}: there is no key {key}, but there is {others}, so leaving the key out would"
+            f" make the comparison unequal; set {others} too, or run {option} in a second sweep"
+            " with the same hydra.sweep.dir"
+        )
+    return option
+
+
+def _inspect_job(sweep: Sweep, job: Overrides) -> _JobKeys:
+    """Compose a job to find which keys it has, sets and lacks."""
+    job = select_own_overrides(job)
+    missing = list[str]()
+    try:
+        with silence_warnings():
+            cfg = compose_run([*sweep.loader.places, *job], missing)
+    except COMPOSITION_ERRORS as error:
+        return _JobKeys(error=error)
+    settings = flatten_unresolved(cfg)
+    dropped = [key for key, is_checked in read_notes(cfg.hydra).dropped.items() if is_checked]
+    given = {own.key if (own := parse_strategy_setting(one)) else override_key(one) for one in job}
+    keys = _JobKeys({*settings}, given, {*map(override_key, missing), *dropped})
+    nested = {override_key(one) for one in job if _NESTED.match(one)} | keys.missing
+    launcher = sweep.cfg.hydra.launcher
+    forks = ".fedlocal_" in launcher._target_ and launcher.n_jobs != 1 and sys.platform == "linux"
+    for group in {key.rpartition(".")[0] for key in nested if not key.endswith("_")}:
+        if is_builtin_target(settings.get(f"{group}._target_", "fedlocal.")):
+            continue
+        own = {key for key in nested if key.rpartition(".")[0] == group and not key.endswith("_")}
+        if (accepted := _read_signature_keys(cfg, group, own, forks)) is not None:
+            keys.known |= accepted
+            keys.missing = (keys.missing | own) - accepted
+    return keys
+
+
+def _read_signature_keys(
+    cfg: DictConfig, group: str, given: set[str], forks: bool
+) -> set[str] | None:
+    """Return the dotted keys that a user's `_target_` takes; None if it cannot be imported.
+
+    With `**kwargs`, it takes all that are `given`. If the sweep `forks` its jobs, a child process
+    imports it: otherwise user code that initializes CUDA would keep those jobs from the GPU.
+    """
+    import_libraries_and_freeze_gc()
     from fedlocal.config.type_checks import list_accepted_keys
 
-    names = [key.rpartition(".")[2] for key in given_keys]
-    try:
+    if forks:
+        from fedlocal.cli.processes import run_in_processes
+
+        tasks = [lambda _: _read_signature_keys(cfg, group, given, forks=False)]
+        return run_in_processes(tasks, 1, lambda *_: None, assigns_gpus=False)[0]
+    names = [key.rpartition(".")[2] for key in given]
+    with suppress(*COMPOSITION_ERRORS):
         accepted = list_accepted_keys(group, OmegaConf.select(cfg, group), names)
-    except COMPOSITION_ERRORS:
-        # The job reports it.
-        return None
-    return {f"{group}.{name}" for name in accepted}
+        return {f"{group}.{name}" for name in accepted}
 
 
-def _call_in_subprocess(read_keys: Callable[[], set[str] | None]) -> set[str] | None:
-    """Return the result of calling `read_keys` in a child process; None if that process dies.
+def _share_hold_out(jobs: Sequence[Overrides], sweep: Sweep) -> list[str]:
+    """Return the overrides that give all jobs the scoring of their personalized methods, if any.
 
-    `read_keys` imports user code, which may initialize CUDA. If that happened in this process, the
-    jobs that are forked from it later could not use the GPU.
+    Otherwise the methods would train on different numbers of examples, and stop at targets of
+    different metrics. A stated `evaluate.clients` or `goal.metric` stays as it is.
     """
-    from fedlocal.cli.processes import run_in_processes
+    by_method = {
+        tuple(one for one in job if override_key(one).split("/")[0] in _METHOD_KEYS): job
+        for job in reversed(jobs)
+    }
+    configs = map(sweep.compose_job, by_method.values()) if len(by_method) > 1 else ()
+    scores = [_find_scoring(cfg) for cfg in configs if cfg]
+    holds_out, aims = ({one[at] for one in scores} for at in (0, 1))
+    stated = {*map(override_key, {one for job in jobs for one in job})}
+    added = list[str]()
+    if holds_out == {True, None} and not any(key.endswith(_CLIENTS) for key in stated):
+        added.append(f"{_CLIENTS}=true")
+    is_mixed = aims >= {True, False} and (added or holds_out == {True})
+    if is_mixed and not any(key.endswith(_METRIC) for key in stated):
+        added.append(f"{_METRIC}={_CLIENT_ACCURACY}")
+    return added
 
-    return run_in_processes([lambda _: read_keys()], 1, lambda *_: None, assigns_gpus=False)[0]
 
+def _find_scoring(cfg: DictConfig) -> tuple[bool | None, bool | None]:
+    """Return whether a job alone would score its clients, and aim at their accuracy.
 
-def _find_nearest_options(options: Options, others: Iterable[Options]) -> list[Options]:
-    """Return the combinations among `others` that differ from `options` in the fewest groups.
-
-    A combination is a tuple of config group choices, such as ("strategy=fedavg", "model=cnn").
+    The first is None if it would not, and no setting says so; the second without a plain target.
     """
-    distances = {other: len({*options} - {*other}) for other in others}
-    least = min(distances.values())
-    return [other for other, distance in distances.items() if distance == least]
-
-
-def _format_differing_options(options: Options, other: Options) -> str:
-    """Return the overrides of `options` that `other` lacks, separated by spaces."""
-    return " ".join(one for one in options if one not in other)
-
-
-def _reject_dropping_key_with_synonym(key: str, option: str, unset_keys: Iterable[str]) -> None:
-    """Raise ConfigError if a sweep would drop `key` from jobs that have it under another name.
-
-    For example, a strategy may have `local_momentum` in place of `momentum`. Silently dropping the
-    override would make the comparison unfair.
-
-    Args:
-        key: The dotted key that would be dropped.
-        option: The config choice of these jobs, such as "strategy=bmuf", for the message.
-        unset_keys: Keys that are specific to the option and that no override sets. Such a key is
-            similar if its last part contains the last part of `key` as whole words.
-    """
-    name = to_stored_spelling(key.rpartition(".")[2])
-    candidates = (one for one in unset_keys if not one.endswith("_"))
-    if others := sorted(x for x in candidates if f"_{name}_" in f"_{x.rpartition('.')[2]}_"):
-        raise ConfigError(
-            f"{option}: there is no key {key}, but there is {' and '.join(others)}, so leaving the"
-            f" key out would make the comparison unequal; set {' and '.join(others)} too, or run"
-            f" {option} in a second sweep with the same hydra.sweep.dir"
-        )
+    parts = []
+    # The job reports its own error.
+    with suppress(Exception):
+        # Unlike Hydra, it keeps the warnings of an import for the jobs.
+        locate_target("strategy", cfg.strategy._target_)
+        parts = [instantiate_group(key, cfg.get(key)) for key in ("strategy", "mixing")]
+    companion = select_value(cfg, "companion._target_")
+    has_companion = companion is not None and not companion.endswith(".nothing")
+    has_companion |= any(getattr(part, "companion", None) is not None for part in parts)
+    suits_clients = has_companion or any(getattr(part, "suits_clients", False) for part in parts)
+    stated, metric = select_value(cfg, _CLIENTS), select_value(cfg, _METRIC)
+    aims = metric == _CLIENT_ACCURACY if metric else has_companion and not cfg.get("privacy")
+    # Patience never selects on the clients' test examples by default.
+    has_patience = bool(select_value(cfg, "goal.patience"))
+    has_goal = select_value(cfg, "goal.target") is not None and not has_patience
+    return (suits_clients or None) if stated is None else stated, aims if has_goal else None

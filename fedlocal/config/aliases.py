@@ -11,7 +11,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.known_keys import BUILTIN_TARGET_PREFIXES
+from fedlocal.config.known_keys import is_builtin_target
 from fedlocal.config.merging import ConfigFile
 from fedlocal.config.overrides import (
     delete_key,
@@ -118,9 +118,7 @@ class SpellingTranslator:
         ]
         try:
             return (
-                locate_target(group, paths[-1])
-                if paths and paths[-1].startswith(BUILTIN_TARGET_PREFIXES)
-                else None
+                locate_target(group, paths[-1]) if paths and is_builtin_target(paths[-1]) else None
             )
         except ValueError:
             # Building the run reports it.

@@ -9,8 +9,6 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.utils.reading import read_text
 
-# Packages of the options of fedlocal.
-BUILTIN_TARGET_PREFIXES = ("fedlocal.", "strategies.", "partitions.")
 # A module, and a name in it.
 DOTTED_NAME = re.compile(r"(?!\d)\w+(\.(?!\d)\w+)+")
 # Groups that may have several options in a run.
@@ -61,6 +59,11 @@ def read_top_level_names() -> tuple[tuple[str, ...], tuple[str, ...]]:
     chosen = [item for item in main.defaults if not isinstance(item, str)]
     groups = [str(name) for item in chosen for name in item if not str(name).startswith("override")]
     return tuple(str(key) for key in main if key not in ("defaults", "hydra")), tuple(groups)
+
+
+def is_builtin_target(target: object) -> bool:
+    """Return whether a `_target_` lies in one of fedlocal's packages."""
+    return str(target).startswith(("fedlocal.", "strategies.", "partitions."))
 
 
 def is_primary_key(group: str, name: str) -> bool:

@@ -12,7 +12,7 @@ from hydra.core.override_parser.types import Override
 from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
-from fedlocal.config.known_keys import BUILTIN_TARGET_PREFIXES, OPTIONAL_KEYS, parse_import_path
+from fedlocal.config.known_keys import OPTIONAL_KEYS, is_builtin_target, parse_import_path
 from fedlocal.config.nesting import check_override_depth
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.flat_config import flatten
@@ -157,7 +157,7 @@ def _is_in_own_component(cfg: DictConfig, key: str, overrides: Sequence[str]) ->
     target = typed[-1].strip("'\"") if typed else select_value(cfg, f"{owner}._target_")
     group = key.partition(".")[0]
     is_dotted = parse_import_path(group, cfg.hydra.runtime.choices.get(group)) is not None
-    return is_dotted or bool(owner and target and not target.startswith(BUILTIN_TARGET_PREFIXES))
+    return is_dotted or bool(owner and target and not is_builtin_target(target))
 
 
 def select_value(cfg: DictConfig, key: str, default: Any = None) -> Any:

@@ -7,12 +7,12 @@ the method. A recipe's settings are not stored as overrides; reports read their 
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from importlib.resources import files
 from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.known_keys import DOTTED_NAME, read_top_level_names
+from fedlocal.config.option_files import list_installed_files
 from fedlocal.config.overrides import format_override_value, override_key
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.flat_config import flatten
@@ -60,27 +60,26 @@ def parse_strategy_setting(override: str) -> StrategySetting | None:
     )
 
 
-def _split_strategy_and_key(first_segment: str, remaining_path: str) -> tuple[str, str]:
-    """Split the dotted path after `per_strategy.` into (strategy name, config key).
+def _split_strategy_and_key(first: str, rest: str) -> tuple[str, str]:
+    """Split the dotted path `first.rest` after `per_strategy.` into a strategy and a key.
 
-    `first_segment` is the path up to its first dot, and `remaining_path` is the remainder. A user's
-    strategy name, such as `module.Class`, has dots itself; it ends where a top-level config key
-    begins.
+    A user's strategy, such as `module.Class`, has dots itself; it ends at a top-level key.
 
     >>> _split_strategy_and_key("mine", "Mine.strategy.mu")
     ('mine.Mine', 'strategy.mu')
     >>> _split_strategy_and_key("fedavg", "variable.lr")
     ('fedavg', 'variable.lr')
     """
-    parts = remaining_path.split(".")
+    parts = rest.split(".")
     known = {name for names in read_top_level_names() for name in names}
     start = next((at for at, part in enumerate(parts) if part in known), 0)
-    is_builtin = (
-        start and files("fedlocal.conf").joinpath(f"strategy/{first_segment}.yaml").is_file()
-    )
-    if is_builtin and not parts[start - 1][:1].isupper():
-        return first_segment, remaining_path
-    return ".".join([first_segment, *parts[:start]]), ".".join(parts[start:])
+    if (
+        start
+        and f"strategy/{first}" in list_installed_files()
+        and not parts[start - 1][:1].isupper()
+    ):
+        return first, rest
+    return ".".join([first, *parts[:start]]), ".".join(parts[start:])
 
 
 def drop_per_strategy_overrides(overrides: Sequence[str]) -> list[str]:
@@ -89,57 +88,43 @@ def drop_per_strategy_overrides(overrides: Sequence[str]) -> list[str]:
 
 
 def collect_strategy_settings(
-    overrides: Sequence[str], cfg: DictConfig, strategy_names: Collection[str]
+    overrides: Sequence[str], cfg: DictConfig, strategies: Collection[str]
 ) -> list[StrategySetting]:
-    """Merge the strategy-specific (`per_strategy`) settings of YAML files and the command line.
+    """Return the settings of the files' block {strategy: {key: value}}, and then the typed ones.
 
-    The command line takes precedence.
-
-    Args:
-        overrides: The command-line overrides of a run.
-        cfg: Its merged files, whose block `per_strategy` has {strategy: {key: value}}.
-        strategy_names: The valid strategy names.
+    Any typed value of a key takes precedence over the files.
 
     Raises:
-        ValueError: A setting names an unknown strategy, no key, or a key that must be the same in
-            the whole sweep, such as `experiment`.
+        ValueError: A setting names none of `strategies`, no key, or a key of the whole sweep.
     """
-    block: Any = OmegaConf.to_container(OmegaConf.masked_copy(cfg, [PER_STRATEGY]))
-    from_command = [setting for one in overrides if (setting := parse_strategy_setting(one))]
+    written: Any = OmegaConf.to_container(OmegaConf.masked_copy(cfg, [PER_STRATEGY]))
+    block = written.get(PER_STRATEGY, {})
+    if not isinstance(block, Mapping) or not all(isinstance(x, Mapping) for x in block.values()):
+        raise ValueError(
+            f"{PER_STRATEGY} needs a strategy and a key, as in +{PER_STRATEGY}.fedprox.lr=0.01;"
+            f" got {format_override_value(block)}"
+        )
+    typed = [*filter(None, map(parse_strategy_setting, overrides))]
     keys = {to_stored_spelling(override_key(one)) for one in drop_per_strategy_overrides(overrides)}
-    taken = {(one.strategy, to_stored_spelling(one.key)) for one in from_command}
-    from_files = [
-        one
-        for one in _parse_per_strategy_block(block.get(PER_STRATEGY, {}))
-        if (key := to_stored_spelling(one.key)) not in keys and (one.strategy, key) not in taken
-    ]
-    for one in (settings := [*from_files, *from_command]):
-        if one.strategy not in strategy_names and not DOTTED_NAME.fullmatch(one.strategy):
-            near = did_you_mean(one.strategy, strategy_names)
+    taken = {(one.strategy, to_stored_spelling(one.key)) for one in typed}
+    settings = list[StrategySetting]()
+    for name, values in block.items():
+        for path, value in flatten(values).items():
+            one = StrategySetting(
+                *_split_strategy_and_key(name, path), format_override_value(value)
+            )
+            if (key := to_stored_spelling(one.key)) not in keys and (
+                one.strategy,
+                key,
+            ) not in taken:
+                settings.append(one)
+    for one in (settings := settings + typed):
+        if one.strategy not in strategies and not DOTTED_NAME.fullmatch(one.strategy):
+            near = did_you_mean(one.strategy, strategies)
             raise ValueError(f"{one.override}: there is no strategy={one.strategy}{near}")
         if _SWEEP_WIDE_KEYS.fullmatch(one.key):
             raise ValueError(f"{one.override}: {one.key} cannot be set for a single strategy")
     return settings
-
-
-def _parse_per_strategy_block(per_strategy_block: Any) -> list[StrategySetting]:
-    """Flatten an experiment file's block `per_strategy`, {strategy: {key: value}}, into a list.
-
-    Raises:
-        ValueError: The block does not have this form.
-    """
-    if not isinstance(per_strategy_block, Mapping) or not all(
-        isinstance(x, Mapping) for x in per_strategy_block.values()
-    ):
-        raise ValueError(
-            f"{PER_STRATEGY} needs a strategy and a key, as in +{PER_STRATEGY}.fedprox.lr=0.01;"
-            f" got {format_override_value(per_strategy_block)}"
-        )
-    return [
-        StrategySetting(*_split_strategy_and_key(strategy, key), format_override_value(value))
-        for strategy, settings in per_strategy_block.items()
-        for key, value in flatten(settings).items()
-    ]
 
 
 def select_strategy_overrides(overrides: Sequence[str], strategy: str) -> list[str]:
@@ -161,25 +146,10 @@ def select_strategy_overrides(overrides: Sequence[str], strategy: str) -> list[s
     ]
 
 
-def drop_other_strategies_overrides(
-    jobs: Sequence[Sequence[str]],
-) -> tuple[list[list[str]], list[str]]:
-    """Remove from each job of a sweep the `per_strategy` overrides meant for other strategies.
-
-    Each job is a list of overrides. Jobs that differed only in the removed overrides become one
-    job.
-
-    Returns:
-        The remaining jobs, and a warning for each `per_strategy` override that no job uses.
-    """
-    routed = dict[tuple[str, ...], None]()
-    for job in jobs:
-        chosen = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
-        routed[tuple(select_strategy_overrides(job, chosen[-1]) if chosen else job)] = None
-    routed_jobs = [[*job] for job in routed]
-    used = {one for job in routed_jobs for one in job}
-    unused = (parse_strategy_setting(one) for job in jobs for one in job if one not in used)
-    return routed_jobs, [*dict.fromkeys(describe_unused_setting(one) for one in unused if one)]
+def select_own_overrides(job: Sequence[str]) -> list[str]:
+    """Return the overrides that apply to the strategy which a job of a grid names, if any."""
+    chosen = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
+    return select_strategy_overrides(job, chosen[-1]) if chosen else [*job]
 
 
 def describe_unused_setting(setting: StrategySetting) -> str:

@@ -42,31 +42,13 @@ def format_folder_suffix(name: str | None) -> str:
 def choose_default_goal_metric(
     personal: Sequence[str] | None, buffers: str, clients: bool | None
 ) -> str | None:
-    """Return the default of `goal.metric`, for a target.
+    """Return `goal.metric` for `model.personal`, `model.buffers` and `evaluate.clients`.
 
-    This is the mean client accuracy if the model is partly personalized and the clients are
-    evaluated. Otherwise it is None, which leaves the choice to the strategy.
-
-    Args:
-        personal: Names of the parameters that each client keeps for itself.
-        buffers: The setting `model.buffers`; "personal" if each client keeps its own buffers.
-        clients: Whether every client is evaluated on examples of its own; None for the default.
+    Evaluated clients with personal parts aim at their mean accuracy. None leaves the choice to the
+    strategy.
     """
     is_personal = bool(personal) or buffers == "personal"
     return "client_accuracy_mean" if is_personal and clients else None
-
-
-def resolve_search_direction(
-    metric: str | None, mode: str, *, _root_: DictConfig | None = None
-) -> str:
-    """Return "maximize" or "minimize" for Optuna; this is the resolver `${search_direction:}`.
-
-    Args:
-        metric: The name of the metric to optimize; None for the default.
-        mode: "max", "min", or "auto" to infer the direction from the metric.
-        _root_: The whole configuration, which OmegaConf passes.
-    """
-    return choose_search_direction(DictConfig({}) if _root_ is None else _root_, metric, mode)
 
 
 def _divide_exactly(a: float, b: float) -> Fraction:
@@ -99,7 +81,7 @@ RESOLVERS: dict[str, Callable[..., Any]] = {
     "goal_metric": choose_default_goal_metric,
     "group_options": format_group_options,
     "as_ending": format_folder_suffix,
-    "search_direction": resolve_search_direction,
+    "search_direction": choose_search_direction,
     "records_folder": choose_hydra_output_subdir,
 }
 _NAMESPACE = "fedlocal."

@@ -1,6 +1,8 @@
-"""Set the direction of an Optuna search, and let a grid search end after failed trials."""
+"""Give an Optuna search its direction and the value of each trial."""
 
-from collections.abc import Mapping
+from contextlib import suppress
+from math import inf
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hydra.core.config_store import ConfigStore
@@ -9,6 +11,7 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.errors import ConfigError
+from fedlocal.migrations import read_stored
 from fedlocal.rounds.cost_budget import is_budget_goal
 from fedlocal.rounds.directions import find_metric_direction
 from fedlocal.rounds.goal import (
@@ -17,14 +20,17 @@ from fedlocal.rounds.goal import (
     KeepBest,
     choose_selection_column,
     find_budget,
+    is_larger_better,
 )
+from fedlocal.utils.run_layout import SUMMARY
 
 if TYPE_CHECKING:
     from fedlocal.config.job import Job
     from fedlocal.methods.simulation import AnySimulation
 
+
 GRID_SAMPLER = "optuna.samplers.GridSampler"
-GRID_SWEEPER = "fedlocal.cli.grid_sweep.run_grid_sweep"
+GRID_SWEEPER = "fedlocal.cli.sweepers.run_grid_sweep"
 
 
 def set_default_optuna_direction() -> None:
@@ -54,29 +60,42 @@ def is_goal_metric_stated(cfg: DictConfig) -> bool:
     return goal["metric"] is not None and not str(goal["metric"]).startswith("${goal_metric:")
 
 
-def choose_search_metric(sim: AnySimulation, is_stated: bool) -> KeepBest:
+def choose_search_metric(job: Job, is_stated: bool) -> KeepBest:
     """Return the name and direction of the metric that a hyperparameter search optimizes.
 
     This is the goal's metric if that `is_stated`. For a goal that is only a budget of time, bytes
     or steps, it is the metric of the best round. Otherwise it is the validation accuracy.
 
     Raises:
-        ConfigError: The run has no validation accuracy.
+        ConfigError: The run has no validation accuracy, or its privacy budget forbids the search.
     """
+    sim = job.simulation
+    is_budget = find_budget(sim.goal) is not None
+    if is_stated and not is_budget:
+        metric = KeepBest(sim.goal.column, sim.goal.mode)
+    elif is_budget and sim.keep_best:
+        metric = sim.keep_best
+    else:
+        metric = _choose_default_metric(sim, "checkpoint.best" if is_budget else "goal.metric")
+    has_budget = sim.account is not None and sim.account.budget is not None
+    if has_budget and job.public_sets is not None:
+        if metric.column.partition("_")[0] not in job.public_sets:
+            raise ConfigError(
+                f"a privacy budget does not cover a search by {metric.column}, which may measure"
+                " the clients' examples; search on other people's examples, or in a simulation"
+                " with privacy.seed"
+            )
+    return metric
+
+
+def _choose_default_metric(sim: AnySimulation, key: str) -> KeepBest:
     # Every command imports this file, and it imports torch.
     from fedlocal.methods.simulation import get_scoring_settings
 
-    is_budget = find_budget(sim.goal) is not None
-    if is_stated and not is_budget:
-        return KeepBest(sim.goal.column, sim.goal.mode)
-    if is_budget and sim.keep_best:
-        return sim.keep_best
-    key = "checkpoint.best" if is_budget else "goal.metric"
-    is_personal = sim.goal.column.startswith("client_")
     try:
         column = choose_selection_column(
             "a search",
-            sim.goal.column if is_personal else Goal().column,
+            sim.goal.column if sim.goal.column.startswith("client_") else Goal().column,
             has_validation=sim.validation is not None,
             has_classes=get_scoring_settings(sim).has_classes,
         )
@@ -88,45 +107,39 @@ def choose_search_metric(sim: AnySimulation, is_stated: bool) -> KeepBest:
     return KeepBest(column, "max")
 
 
-def check_search_keeps_budget(job: Job, column: str) -> None:
-    """Raise ConfigError if a search would choose among runs with a budget by the clients' data."""
-    account = job.simulation.account
-    if account is None or account.budget is None or job.public_sets is None:
-        return
-    if column.partition("_")[0] not in job.public_sets:
-        raise ConfigError(
-            f"a privacy budget does not cover a search by {column}, which may measure the clients'"
-            " examples; search on other people's examples, or in a simulation with privacy.seed"
-        )
+def read_search_value(folder: Path, history: list[Any], metric: KeepBest) -> float | None:
+    """Return a finished run's metric in its selected or last round; the worst if it diverged."""
+    from fedlocal.runs.results.result_files import get_final_value_if_finite, read_divergence_reason
+
+    if read_divergence_reason(folder):
+        return -inf if is_larger_better(*metric) else inf
+    selected = read_stored("summary", folder / SUMMARY).get("best_round")
+    return get_final_value_if_finite(history[:selected], metric.column)
 
 
-def choose_search_direction(cfg: DictConfig, metric: str | None, mode: str) -> str:
-    """Return "maximize" or "minimize" for a hyperparameter search on `metric`.
+def choose_search_direction(
+    metric: str | None, mode: str, *, _root_: DictConfig | None = None
+) -> str:
+    """Return "maximize" or "minimize"; this is the resolver `${search_direction:}`.
 
-    `mode` is "max", "min", or "auto" to infer the direction from the metric's definition or name. A
-    `metric` of None means validation accuracy. If the run's goal is only a budget of time, bytes or
-    steps, `checkpoint.best` and `checkpoint.mode` replace both arguments.
+    A `metric` of None is the validation accuracy. `mode` is "max", "min", or "auto" to infer the
+    direction. With a goal that is only a budget, `checkpoint.best` and `.mode` replace both.
     """
+    cfg = DictConfig({}) if _root_ is None else _root_
     if is_budget_goal(cfg.get("goal")):
         metric = cfg.checkpoint.best
         mode = cfg.checkpoint.mode if metric else "auto"
+    metrics = {}
+    if mode == "auto" and cfg.get("metrics"):
+        # Every command imports this file, and few need it.
+        from fedlocal.config.components import build_metrics
+
+        # Every trial reports why its metrics cannot be built, and asks for an unknown direction.
+        with suppress(Exception):
+            metrics = build_metrics(cfg)
     column = metric or VALIDATION_ACCURACY
-    metrics = _build_metrics_or_empty(cfg) if mode == "auto" and cfg.get("metrics") else {}
-    # Every trial asks for goal.mode if the direction is unknown.
     is_larger = find_metric_direction(column, metrics) if mode == "auto" else mode == "max"
     return "maximize" if is_larger else "minimize"
-
-
-def _build_metrics_or_empty(cfg: DictConfig) -> Mapping[str, object]:
-    """Return the configured metrics by name; {} if building them fails for any reason."""
-    # Every command imports this file, and few need it.
-    from fedlocal.config.components import build_metrics
-
-    try:
-        return build_metrics(cfg)
-    except Exception:
-        # Every trial reports why its metrics cannot be built.
-        return {}
 
 
 def tolerate_failed_last_grid_trial(sweeper: DictConfig) -> None:

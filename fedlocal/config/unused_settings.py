@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.known_keys import BUILTIN_TARGET_PREFIXES
+from fedlocal.config.known_keys import is_builtin_target
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.spelling import AMERICAN_SPELLINGS
@@ -101,7 +101,7 @@ def _find_superseded_settings(config: Mapping[str, Any]) -> set[str]:
     overruled by a schedule `period=` or by `strategy.epochs`.
     """
     strategy = config.get("strategy") or {}
-    is_builtin = str(strategy.get("_target_")).startswith(BUILTIN_TARGET_PREFIXES)
+    is_builtin = is_builtin_target(strategy.get("_target_"))
     epochs = is_builtin and strategy.get("epochs") is not None
     replacements = {
         "strategy.lr": config.get("rate"),
@@ -205,7 +205,7 @@ def _is_workers_key_builtin(cfg: DictConfig) -> bool:
     # Import late: `type_checks` imports torch, which `--help` must not wait for.
     from fedlocal.config.type_checks import can_take_parameter
 
-    is_builtin = str(cfg.dataset._target_).startswith(BUILTIN_TARGET_PREFIXES)
+    is_builtin = is_builtin_target(cfg.dataset._target_)
     return is_builtin or not can_take_parameter("dataset", cfg.dataset, "workers")
 
 

@@ -1,6 +1,7 @@
 """Write a run's files: the description of its data, and its result, curves and summary."""
 
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ from fedlocal.config.job import Job
 from fedlocal.config.partitions_used import digest, save_npz
 from fedlocal.config.protocol import complete_paper_comparison
 from fedlocal.data.folds import Fold, Site
-from fedlocal.jobs.provenance import Origin, compute_code_sha256
+from fedlocal.jobs.provenance import Origin
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.migrations import FORMAT
 from fedlocal.report.figures.curves import draw_training_curves
@@ -141,7 +142,7 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
         "client_weights": np.round(sim.clients.counts, 6).tolist(),
         "protocol": result.training_protocol,
         **summarize_workload(sim),
-        "code_sha256": compute_code_sha256(origin),
+        "code_sha256": sha256(repr(sorted(origin.code.items())).encode()).hexdigest(),
         "versions": origin.versions,
     }
     if job.compute_data_digest is not None:

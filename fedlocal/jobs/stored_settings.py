@@ -20,7 +20,7 @@ from fedlocal.config.compose import ComposedConfig, compose_overrides
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.hydra_state import imitate_job
 from fedlocal.config.key_roles import Role, has_role, list_keys
-from fedlocal.config.known_keys import BUILTIN_TARGET_PREFIXES, is_primary_key
+from fedlocal.config.known_keys import is_builtin_target, is_primary_key
 from fedlocal.config.named_clients import (
     CSV_TARGET,
     DATA_DERIVED_KEY,
@@ -96,6 +96,14 @@ def resolve_settings(cfg: DictConfig, num_clients: int) -> dict[str, Any]:
     return settings
 
 
+def read_stated_settings(
+    overrides: Sequence[str], places: Sequence[str], num_clients: int
+) -> dict[str, Any] | None:
+    """Return `resolve_settings` for a command; None if it is invalid."""
+    with suppress(ConfigError), silence_warnings():
+        return resolve_settings(compose_overrides([*overrides, *places]).cfg, num_clients)
+
+
 def locate_stored_run(folder: Path) -> str:
     """Return the override with which a job reads the user's files as a stored run has read them."""
     return f"+{STORED_RUN_KEY}={quote_for_hydra((folder / ORIGIN).absolute())}"
@@ -120,10 +128,8 @@ class StoredRun:
     @cached_property
     def stated(self) -> Mapping[str, Any]:
         """What the run's own command and files give today; `final` if they are invalid now."""
-        overrides = [*self.origin.overrides, *self._places, locate_stored_run(self.folder)]
-        with suppress(ConfigError), silence_warnings():
-            return resolve_settings(compose_overrides(overrides).cfg, self.final["K"])
-        return self.final
+        places = [*self._places, locate_stored_run(self.folder)]
+        return read_stated_settings(self.origin.overrides, places, self.final["K"]) or self.final
 
     def list_changes(self, job: ComposedConfig, present: Mapping[str, Any]) -> list[str]:
         """Return the keys in which a job with the settings `present` differs from the run."""
@@ -299,7 +305,7 @@ def _list_added_keys(cfg: DictConfig, run: StoredRun) -> list[str]:
         group, _, name = key.rpartition(".")
         if name != TARGET or not has_key(cfg, key):
             continue
-        is_builtin = str(target).startswith(BUILTIN_TARGET_PREFIXES)
+        is_builtin = is_builtin_target(target)
         if (
             is_complete
             or not is_builtin

@@ -12,7 +12,7 @@ from fedlocal.config.option_files import OptionFiles
 from fedlocal.config.overrides import format_override_value, select_value
 from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.jobs.stored_settings import resolve_settings
-from fedlocal.tracking.tracker import CONFIG_LABEL, FULL_NAME, load_tracker_labels, shorten_name
+from fedlocal.tracking.tracker import CONFIG_LABEL, FULL_NAME, load_tracker_name, shorten_name
 from fedlocal.utils.flat_config import is_non_cpu_device_setting
 from fedlocal.utils.run_warnings import silence_warnings
 
@@ -58,10 +58,10 @@ def describe_job_for_trackers(
     """Return the configuration and the name that trackers get; `label` is the `config_label`.
 
     A job of a sweep is named by its label in the log, unless it has a stated name. A resumed run
-    keeps the labels that it began with, also if it is resumed without its sweep.
+    keeps the name that it began with, also if it is resumed without its sweep.
     """
-    stored = load_tracker_labels(folder) if is_resumed else []
-    name, label = stored or (format_job_log_label(folder, metadata, sweep_name), label)
+    stored = load_tracker_name(folder) if is_resumed else None
+    name = stored or format_job_log_label(folder, metadata, sweep_name)
     # A user's variable of the same name wins.
     config = {CONFIG_LABEL: label, FULL_NAME: metadata["name"]} | build_config_for_trackers(
         metadata

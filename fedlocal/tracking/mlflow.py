@@ -13,7 +13,12 @@ from urllib.parse import urlsplit
 
 from fedlocal.tracking.disclosure import is_restricted
 from fedlocal.tracking.earlier_rounds import read_metrics_before_resume
-from fedlocal.tracking.tracker import load_tracker_run_id, save_tracker_run_id, shorten_name
+from fedlocal.tracking.tracker import (
+    CONFIG_LABEL,
+    load_tracker_run_id,
+    save_tracker_run_id,
+    shorten_name,
+)
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION, SUMMARY
 
@@ -89,6 +94,9 @@ class MlflowTracker:
             self._id = saved_id
             self._client.update_run(saved_id, status="RUNNING")
             self._sent = int(self._client.get_run(saved_id).data.metrics.get("round", 0))
+        if CONFIG_LABEL in config:
+            # The label of an extended run changes, and a parameter cannot.
+            self._client.set_tag(self._id, CONFIG_LABEL, config[CONFIG_LABEL])
         for row in read_metrics_before_resume(folder, resumed, config):
             self.log(row)
 

@@ -89,20 +89,17 @@ def load_tracker_run_id(folder: Path, service: str) -> str | None:
     return _load_run_ids(folder).get(service)
 
 
-def save_tracker_labels(folder: Path, name: str, config: dict[str, Any]) -> None:
-    """Record the labels of a job beside its ids; a run without ids needs none."""
-    if FULL_NAME in config and CONFIG_LABEL in config and (run_ids := _load_run_ids(folder)):
-        labels = {"name": name, CONFIG_LABEL: config[CONFIG_LABEL]}
-        _save_run_ids(folder, run_ids | labels)
+def save_tracker_name(folder: Path, name: str) -> None:
+    """Record the name of a job beside its ids; a run without ids needs none."""
+    if run_ids := _load_run_ids(folder):
+        _save_run_ids(folder, run_ids | {"name": name})
 
 
-def load_tracker_labels(folder: Path) -> list[str]:
-    """Return the name and the `CONFIG_LABEL` that a run began with; [] if it stored none."""
+def load_tracker_name(folder: Path) -> str | None:
+    """Return the name that a run began with; None if it stored none."""
     # The trackers report a damaged file.
     with suppress(ValueError, KeyError, TypeError):
-        stored = _load_run_ids(folder)
-        return [stored["name"], stored[CONFIG_LABEL]]
-    return []
+        return _load_run_ids(folder)["name"]
 
 
 def delete_tracker_run_ids(folder: Path) -> None:

@@ -8,7 +8,13 @@ from fedlocal.runs.callbacks import Callback, Snapshot
 from fedlocal.runs.callbacks.base import ResourceOwningCallback
 from fedlocal.tracking.disclosure import select_disclosed
 from fedlocal.tracking.stdout import StdoutTracker
-from fedlocal.tracking.tracker import Service, Tracker, delete_tracker_run_ids, save_tracker_labels
+from fedlocal.tracking.tracker import (
+    FULL_NAME,
+    Service,
+    Tracker,
+    delete_tracker_run_ids,
+    save_tracker_name,
+)
 from fedlocal.utils.run_warnings import warn
 
 
@@ -33,8 +39,8 @@ class TrackerGroup(Tracker):
         if not resumed:
             delete_tracker_run_ids(folder)
         self._call_each_service(lambda one: one.start(folder, config, name, group, resumed))
-        if not resumed:
-            save_tracker_labels(folder, name, config)
+        if not resumed and FULL_NAME in config:
+            save_tracker_name(folder, name)
 
     def log(self, row: dict[str, Any]) -> None:
         disclosed = select_disclosed(row, self._config)

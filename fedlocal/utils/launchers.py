@@ -6,6 +6,8 @@ independent runs, so they get torchrun's environment variables only with `runtim
 
 import os
 import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import NamedTuple
 from zlib import crc32
 
@@ -103,3 +105,16 @@ def find_first_host(slurm_node_list: str) -> str:
     ['gpu07', 'a', 'r1n3']
     """
     return re.sub(r"\[(\w+)[^\]]*\]", r"\1", slurm_node_list).partition(",")[0]
+
+
+@contextmanager
+def set_variables(values: Mapping[str, str]) -> Iterator[None]:
+    """Give environment variables these values within a block."""
+    before = {name: os.environ[name] for name in values if name in os.environ}
+    os.environ.update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            os.environ.pop(name, None)
+        os.environ.update(before)

@@ -447,7 +447,7 @@ def check_wandb_globals() -> None:
 def lazy_help():
     from hydra._internal.utils import get_args_parser
 
-    from fedlocal.cli.lazy_help import allow_lazy_help
+    from fedlocal.cli.main import allow_lazy_help
 
     with allow_lazy_help():
         assert get_args_parser().parse_args(["-sc"]).shell_completion

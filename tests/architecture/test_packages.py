@@ -53,7 +53,6 @@ PARTITIONS = {
 HYDRA = (
     "fedlocal/cli/failures.py",
     "fedlocal/cli/grid.py",
-    "fedlocal/cli/grid_sweep.py",
     "fedlocal/cli/hydra_job.py",
     "fedlocal/cli/main.py",
     "fedlocal/cli/sweep.py",
@@ -61,7 +60,6 @@ HYDRA = (
     "fedlocal/config/build.py",
     "fedlocal/config/compose.py",
     "fedlocal/config/composer.py",
-    "fedlocal/config/epoch_steps.py",
     "fedlocal/config/errors.py",
     "fedlocal/config/hydra_state.py",
     "fedlocal/config/merging.py",
@@ -69,7 +67,6 @@ HYDRA = (
     "fedlocal/config/overrides.py",
     "fedlocal/config/search.py",
     "fedlocal/flower/deploy/allow/literals.py",
-    "fedlocal/jobs/job_names.py",
     "fedlocal/report/sweep.py",
 )
 

@@ -85,6 +85,11 @@ def test_a_resume_replaces_lists_and_computes_what_is_missing(cli):
     assert "4 of 4 runs are in" in again and again.count("(finished before)") == 1
 
 
+def test_an_added_job_is_named_by_what_tells_it_from_the_stored_runs(cli):
+    assert cli(*SWEEP, "seed=0").code == 0
+    assert "\nseed=1  " in cli("resume=s", "seed=1").out
+
+
 def test_an_edit_stops_the_sweep_and_only_its_jobs_run_again(cli, edit):
     assert cli(*SWEEP, "strategy=fedavg,mine.Mine", "seed=0").code == 0
     before, results = read_times(), read_runs("params_sha256")
@@ -152,7 +157,8 @@ def test_started_jobs_keep_their_settings_unless_the_command_is_repeated(cli):
     given = *SWEEP, *write_experiment("lr: 0.3")
     assert cli(*given, "seed=0").code == 0
     write_experiment("lr: 0.5")
-    assert "experiment/e.yaml has changed" in cli("resume=s", "seed=0,1", "rounds=2").out
+    said = cli("resume=s", "seed=0,1", "rounds=2").out
+    assert "experiment/e.yaml has changed (lr: 0.3 -> 0.5" in said and "hydra.sweep.dir=" in said
     assert read_runs("seed", "lr", "round") == [(0, 0.3, 2), (1, 0.5, 2)]
     assert cli(*given, "seed=0").code == 0 and read_runs("seed", "lr")[2] == (0, 0.5)
 

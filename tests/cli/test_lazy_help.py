@@ -4,7 +4,7 @@ from argparse import ArgumentParser
 
 import pytest
 
-from fedlocal.cli.lazy_help import allow_lazy_help
+from fedlocal.cli.main import allow_lazy_help
 
 
 @pytest.mark.extended

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from fedlocal.cli.tracebacks import FULL_TRACEBACK_VARIABLE, print_traceback
+from fedlocal.cli.failures import FULL_TRACEBACK_VARIABLE, print_traceback
 from fedlocal.runtime.explanation import format_execution_notice
 from fedlocal.runtime.group_size import describe_vmap_groups
 from fedlocal.utils.checks import check_integer

@@ -18,7 +18,7 @@ from fedlocal.config.components import build_configured_strategy
 from fedlocal.config.compose import compose
 from fedlocal.config.composer import compose_run
 from fedlocal.config.hydra_state import extend_hydra
-from fedlocal.config.per_strategy import drop_other_strategies_overrides
+from fedlocal.config.per_strategy import select_own_overrides
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.inner.adamw import LayeredAdamW
 from fedlocal.slots.inner.lars import LARS
@@ -44,7 +44,7 @@ def baselines(here):
     def add(line):
         job = line.split()
         jobs, lines = add_baselines([job], composed(["hydra.sweep.dir=none"]), composed)
-        return [composed(one) for one in drop_other_strategies_overrides(jobs)[0][1:]], lines
+        return [composed(select_own_overrides(one)) for one in jobs[1:]], lines
 
     return add
 

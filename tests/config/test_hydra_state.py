@@ -10,7 +10,7 @@ from tests.released.stored import write_files
 
 TABLE = "dataset=csv dataset.path=files/patients.csv dataset.target=outcome K=2 rounds=1"
 APP = """
-from fedlocal.cli.lazy_help import allow_lazy_help
+from fedlocal.cli.main import allow_lazy_help
 import os
 from copy import deepcopy
 

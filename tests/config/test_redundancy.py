@@ -6,9 +6,10 @@ import pandas as pd
 import pytest
 
 from fedlocal import load_ledger
-from fedlocal.config.baselines import append_baseline_jobs
+from fedlocal.cli.baseline_jobs import add_baselines
 from fedlocal.config.build import build
 from fedlocal.config.compose import build_run_metadata, compose
+from fedlocal.config.composer import compose_run
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.redundancy import describe_partition
 from fedlocal.config.stored_conf import save_config_snapshot
@@ -133,8 +134,10 @@ def test_a_sweep_whose_stored_files_lack_the_key_has_the_default(tmp_path):
 
 
 def test_baselines_get_no_copies():
-    jobs = append_baseline_jobs([["redundancy=0"], ["redundancy=0.25"]])
-    assert jobs[2:] == append_baseline_jobs([["strategy=ri_sgd"]])[1:]
+    def add(*jobs):
+        return add_baselines(jobs, compose_run([]), lambda job: None)[0]
+
+    assert add(["redundancy=0"], ["redundancy=0.25"])[2:] == add(["strategy=ri_sgd"])[1:] != []
 
 
 def test_sites_with_rules_accept_the_key():

@@ -12,7 +12,7 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.cli import joblib_gpus, processes
+from fedlocal.cli import hydra_job, processes
 from fedlocal.cli.processes import run_in_processes
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
@@ -126,8 +126,8 @@ def test_jobs_run_if_the_query_dies(monkeypatch):
 @pytest.mark.parametrize(("worker", "expected"), [(1, (0, 0.5)), (3, (2, 1)), (6, (1, 0.5))])
 def test_workers_of_joblib_divide_the_gpus(monkeypatch, worker, expected):
     process = SimpleNamespace(name=f"LokyProcess-{worker}")
-    monkeypatch.setattr(joblib_gpus, "current_process", lambda: process)
-    joblib_gpus.assign_joblib_gpu(OmegaConf.create({"n_jobs": 6}), "gpu")
+    monkeypatch.setattr(hydra_job, "current_process", lambda: process)
+    hydra_job._assign_joblib_gpu(OmegaConf.create({"n_jobs": 6}), "gpu")
     assert find_place() == expected
 
 

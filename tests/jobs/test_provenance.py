@@ -12,6 +12,7 @@ import time
 import tomllib
 from pathlib import Path
 
+import pandas as pd
 import pytest
 import torch
 
@@ -119,6 +120,25 @@ def test_an_edit_that_git_shows_stays_refused(cli, clone, name):
     clone.pull()
     clone.edit(name)
     assert f"run of other code: {name}; checkpoint" in cli("resume=run", "rounds=2").refused
+
+
+def test_an_edit_of_a_method_in_a_clone_concerns_only_its_jobs(cli, clone):
+    for package in ("strategies", "partitions"):
+        shutil.copytree(ROOT / package, clone.home / package, dirs_exist_ok=True)
+    clone.pull()
+    sweep = *RUN[:4], "strategy=fedavg,hierarchical_fedavg,vrl_sgd", "hydra.sweep.dir=s"
+    assert cli("-m", *sweep, "seed=0").code == 0
+    clone.edit("partitions/shards.py")
+    assert cli("resume=s").code == 0
+    clone.edit("strategies/vrl_sgd.py")
+    assert "s/2 holds a run of other code: strategies/vrl_sgd.py;" in cli("resume=s").refused
+    assert cli("resume=s", "seed=1").code == 0
+    assert pd.read_csv("s/groups.csv").strategy.value_counts().to_dict() == {
+        "vrl_sgd": 2, "fedavg": 1, "hierarchical_fedavg": 1,
+    }  # fmt: skip
+    # The hierarchical method imports this file.
+    clone.edit("strategies/fedavg.py")
+    assert "jobs 3, 4 in s" in cli("resume=s").refused
 
 
 def test_an_edit_from_before_the_run_does_not_stop_it(cli, clone):

@@ -9,7 +9,7 @@ import pytest
 from safetensors.torch import load_file
 
 import fedlocal
-from fedlocal.cli.tracebacks import shorten_warnings
+from fedlocal.cli.failures import shorten_warnings
 
 pytestmark = pytest.mark.extended
 

@@ -479,7 +479,7 @@ def test_a_sweep_has_short_names_and_a_key_that_groups_its_seeds(cli, here, home
     assert list_labels(0)[1] == ("dataset=quadratic,K=2,H=1,seed=0,rounds=3", label.format(1, 3))
     assert list_labels(1) == [("H=1 seed=1", label.format(1, 2))]
     assert list_labels(2) == [("H=2 seed=0", label.format(2, 2))]
-    assert list_labels(3) == [("H=2 seed=1", label.format(2, 2))] * 2
+    assert list_labels(3) == [("H=2 seed=1", label.format(2, rounds)) for rounds in (2, 3)]
     config = values(run_in(*written_in(here / "sweep/1")).config.update)
     assert config["full_name"] == '"dataset=quadratic,K=2,H=1,seed=1,rounds=2"'
 

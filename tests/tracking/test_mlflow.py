@@ -56,6 +56,19 @@ def test_a_folder_is_a_store(tmp_path, store, monkeypatch):
     assert (run.info.status, run.data.metrics["train_loss"]) == ("FINISHED", 0.5)
 
 
+def test_an_extended_run_gets_its_new_label_as_a_tag(tmp_path, store):
+    from mlflow import MlflowClient
+
+    folder, client = run_folder(tmp_path), MlflowClient(store)
+    for resumed, label in enumerate(("rounds=1", "rounds=2")):
+        tracker = MlflowTracker(uri=store)
+        tracker.start(folder, {"config_label": label}, "a run", None, resumed)
+        tracker.log({"round": resumed + 1})
+        tracker.finish(None)
+        (run,) = client.search_runs([client.get_experiment_by_name("fedlocal").experiment_id])
+        assert run.data.tags["config_label"] == label
+
+
 def test_a_run_its_crash_and_what_follows(tmp_path, store):
     from mlflow import MlflowClient
 

@@ -8,12 +8,9 @@ from collections.abc import Iterable, Sequence
 from operator import getitem
 from typing import NamedTuple
 
-from fedlocal.config.baselines import (
-    BASELINES,
-    is_client_optimizer_config_key,
-    is_federated_only_config_key,
-)
+from fedlocal.config.baselines import ALGORITHM_KEYS, BASELINES
 from fedlocal.config.key_roles import Role, list_keys
+from fedlocal.config.overrides import is_under_any_key
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.overrides import (
     CODE,
@@ -334,11 +331,11 @@ def _find_ignored_keys(group: Group) -> list[str]:
     if get_run_setting_text(run, "strategy") in BASELINES:
         left_out = (key for key in group.settings if key not in parse_run_overrides(run))
         # A baseline run with one optimizer cannot represent the baseline with another.
-        left_out = (key for key in left_out if not is_client_optimizer_config_key(key))
+        left_out = (key for key in left_out if _get_root_key(key) != "inner")
         unread += [
             k
             for k in left_out
-            if is_federated_only_config_key(k) and _get_root_key(k) not in ("strategy", NAME)
+            if is_under_any_key(k, ALGORITHM_KEYS) and _get_root_key(k) not in ("strategy", NAME)
         ]
     return _intersect_keys(unread, group.settings)
 

@@ -8,12 +8,7 @@ from typing import Any
 
 import yaml
 
-from fedlocal.config.baselines import (
-    LENGTH_KEYS,
-    MATCHED_JOBS,
-    SCHEDULE_KEYS,
-    is_federated_only_config_key,
-)
+from fedlocal.config.baselines import ALGORITHM_KEYS, LENGTH_KEYS, MATCHED_JOBS, SCHEDULE_KEYS
 from fedlocal.config.overrides import is_under_any_key, override_key
 from fedlocal.config.per_strategy import parse_strategy_setting
 from fedlocal.report.overrides import get_run_setting_text
@@ -70,7 +65,7 @@ def _replace_length(run: FinishedRun, length: list[str]) -> FinishedRun:
         node = reduce(lambda node, parent: node.setdefault(parent, {}), parents, root)
         node[name] = yaml.safe_load(text)
     # A table repeats a baseline over unused keys, and the methods' keys that it does not state.
-    stated = [one for one in length if is_federated_only_config_key(override_key(one))]
+    stated = [one for one in length if is_under_any_key(override_key(one), ALGORITHM_KEYS)]
     used = _drop_derived_settings(run.summary.get("used", {}))
     changes = {
         "config": config,

@@ -64,8 +64,11 @@ def _find_code_versions(records: _Records) -> dict[str, dict[Path, str]]:
         joined = frozenset(pair).union(*(equal.get((name, one), ()) for one in pair))
         equal |= {(name, one): joined for one in joined}
     used = dict[str, dict[Path, str]]()
+    # A committed change of a built-in file is an upgrade.
+    edited = {name for record in records.values() for name in record.uncommitted}
     for folder, record in records.items():
-        for name, digest in record.code.items():
+        built_ins = {name: record.built_ins[name] for name in edited & record.built_ins.keys()}
+        for name, digest in (record.code | built_ins).items():
             if not name.startswith((VARIABLE_PREFIX, ATTRIBUTE_PREFIX)):
                 used.setdefault(name, {})[folder] = min(equal.get((name, digest), [digest]))
     return {name: digests for name, digests in used.items() if len({*digests.values()}) > 1}

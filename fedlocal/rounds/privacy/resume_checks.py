@@ -9,21 +9,6 @@ if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
 
 
-def require_strict_resume(strict: bool) -> None:
-    """Raise ValueError if `checkpoint.strict` is false, which a private run does not allow.
-
-    A non-strict resume may repeat a round with changed code but the same privacy noise. The
-    difference of the two results would then reveal client data without noise.
-    """
-    if not strict:
-        raise ValueError(
-            "checkpoint.strict=false may repeat a round with other code and the same noise, and"
-            " the difference of both results would reveal the clients' data without noise; leave"
-            " it true, and undo the edits; a committed change of fedlocal's own files restarts the"
-            " run with new noise"
-        )
-
-
 def runs_on_flower_nodes(sim: Simulation) -> bool:
     """Return whether the clients run on remote Flower nodes instead of being simulated.
 

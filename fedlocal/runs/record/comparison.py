@@ -11,8 +11,10 @@ log = get_logger(__name__)
 
 # The stored and the present digest or version, by the name of a file, definition or library.
 Edits = dict[str, tuple[str, str]]
-RERUN_ADVICE = "checkpoint.rerun_stale=true computes it again"
-STALE_ADVICE = f"{RERUN_ADVICE}, and checkpoint.strict=false declares the change harmless"
+STALE_ADVICE = (
+    "checkpoint.rerun_stale=true computes it again, and checkpoint.strict=false declares the change"
+    " harmless"
+)
 # Number of differences that a message lists.
 _MAX_DIFFERENCES = 8
 _NO_LAYER = {CLASS_KEY: "none"}
@@ -124,7 +126,6 @@ def explain_resume_refusal(
         one for one in drop_accepted_edits(code, stored) if not one.startswith(ATTRIBUTE_PREFIX)
     ]
     if edits and strict and not settings:
-        advice = "undo the change, or run in another folder" if is_private else advice
         return f"holds a run of other code: {join_differences(edits)}; {advice}"
     return ""
 

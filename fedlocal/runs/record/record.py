@@ -43,6 +43,8 @@ class RunRecord:
         code: A digest of each of the user's files, and of each definition in a script.
         edits: The first affected round of each item that had changed when the run was resumed.
         accepted: The name and both digests of each edit that was declared harmless.
+        built_ins: The digest of each file of `strategies/` and `partitions/` that a job may use.
+        uncommitted: Those of these files that had uncommitted changes in a clone of fedlocal.
         superseded_rules: Names of the rules of `migrations.rules` that the run may have kept.
     """
 
@@ -55,6 +57,8 @@ class RunRecord:
     code: dict[str, str]
     edits: dict[str, int] = field(default_factory=dict)
     accepted: list[list[str]] = field(default_factory=list)
+    built_ins: dict[str, str] = field(default_factory=dict)
+    uncommitted: list[str] = field(default_factory=list)
     superseded_rules: Sequence[str] = ()
 
 

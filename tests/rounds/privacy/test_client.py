@@ -237,7 +237,6 @@ def test_the_report_states_the_guarantee():
         (local_sgd(0.05, 4), {"deadline": Deadline(1.0, "partial")}, "same number of local steps"),
         (local_sgd(0.05, 4), {"goal": Goal("train_loss", 0.1)}, "goal.metric=train_loss"),
         (local_sgd(0.05, 4), {"sampling": PowerOfChoice()}, "reads what clients report"),
-        (local_sgd(0.05, 4), {"checkpoint": Checkpointing(strict=False)}, "leave it true"),
         (local_sgd(0.05, 4), {"sampling": Oort()}, "reads what clients report"),
         (local_sgd(0.05, 4), {"sampling": Importance()}, "reads what clients report"),
         (local_sgd(0.05, 4), {"goal": Goal("epsilon", 0.01)}, "allows no round"),

@@ -316,8 +316,6 @@ class Looking(Correction):
         (None, {"model": nn.Sequential(Centred(), nn.Linear(3, 1))}, "other examples of the batch"),
         (None, {"goal": Goal("train_loss", 0.1)}, "goal.metric=train_loss"),
         (None, {"privacy": ExamplePrivacy(delta=0.1)}, "reveal one of the 50 examples"),
-        (None, {"privacy": ExamplePrivacy(delta=1e-3, clip=0.5), "checkpoint":
-            Checkpointing(strict=False)}, "leave it true"),
     ],
 )  # fmt: skip
 def test_what_breaks_it_is_refused_by_name(strategy, options, said):

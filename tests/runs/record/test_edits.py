@@ -344,7 +344,35 @@ def test_a_private_run_is_refused_after_any_edit(private_project, entry, privacy
     assert "other code: late.py" in private_project(entry, "slots", 3, privacy)[0]
     lenient = f"{privacy}, checkpoint=fedlocal.Checkpointing(strict=False)"
     given = lenient if entry == "script" else f"{privacy} checkpoint.strict=false"
-    assert "may repeat a round with other code" in private_project(entry, "slots", 3, given)[0]
+    assert "reveal the clients' data" in private_project(entry, "slots", 3, given)[0]
+    # The finished run is reused, and still takes no further round.
+    assert private_project(entry, "slots", 2, given)[0] == ""
+    assert private_project(entry, "slots", 2, privacy)[0] == ""
+    assert "private run of other code" in private_project(entry, "slots", 3, privacy)[0]
+
+
+LENIENT = ", checkpoint=fedlocal.Checkpointing(strict=False)"
+
+
+@pytest.mark.parametrize(
+    ("entry", "privacy", "lenient"),
+    [
+        ("command", PRIVATE, " checkpoint.strict=false"),
+        ("script", "privacy=fedlocal.ClientPrivacy(clip=1, noise=9, delta=1e-3)", LENIENT),
+        ("script", "privacy=fedlocal.ExamplePrivacy(clip=1, noise=9, delta=1e-3)", LENIENT),
+    ],
+)
+def test_a_private_run_with_rounds_left_stays_strict(private_project, entry, privacy, lenient):
+    assert private_project(entry, "slots", 1, privacy + lenient)[0] == ""
+    assert "leave it true" in private_project(entry, "slots", 2, privacy + lenient)[0]
+
+
+def test_a_private_sweep_grows_after_a_harmless_edit(private_project):
+    private_project("sweep", "slots", 1, PRIVATE)
+    apply_edit(EDITS["unused function"])
+    grown = f"{PRIVATE} seed=0,1 checkpoint.strict=false"
+    assert private_project("sweep", "slots", 1, grown)[0] == ""
+    assert len(pd.read_csv("run/summary.csv")) == 2 and len(pd.read_csv("run/groups.csv")) == 1
 
 
 def test_private_rounds_without_a_checkpoint_are_not_repeated_with_other_code(private_project):
