@@ -76,16 +76,8 @@ def print_result(
 ) -> str:
     """Print a job's final metrics, and return the run's name as it was printed.
 
-    A single run also gets a table of its rounds, and notes on its goal and its communication.
-
-    Args:
-        job: The job.
-        folder: Its folder, with the summary.
-        run_metadata: Its name, overrides and configuration.
-        sweep_name: Name of its sweep, if any.
-        history: Its rows of metrics.
-        was_finished: Whether the run was finished before this command.
-        progress: The place of the job in its sweep, which ends the line.
+    A single run also gets a table of its rounds, and notes on its goal and its communication. The
+    line ends with the `progress` of the sweep, and says if the run `was_finished` before.
     """
     name = run_metadata["name"]
     summary = read_stored("summary", folder / SUMMARY)

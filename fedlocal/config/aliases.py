@@ -5,6 +5,7 @@ A key is an alias only if the `_target_` next to it is fedlocal's own and accept
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any
@@ -112,25 +113,17 @@ class SpellingTranslator:
         if key not in self.settings and (setting := parse_strategy_setting(f"{key}=")):
             key = setting.key
         paths = [
-            str(path)
-            for one, path in self.settings.items()
-            if key in (one, to_stored_spelling(one))
+            path for one, path in self.settings.items() if key in (one, to_stored_spelling(one))
         ]
-        try:
+        # Building the run reports a wrong path.
+        with suppress(ValueError):
             return (
                 locate_target(group, paths[-1]) if paths and is_builtin_target(paths[-1]) else None
             )
-        except ValueError:
-            # Building the run reports it.
-            return None
 
 
 def _respell_outside_braces(match: re.Match[str]) -> str:
-    """Return the British spelling of a matched American word, unless it stands inside braces.
-
-    This is a callback for `re.sub` on config values. Braces enclose an interpolation or a mapping,
-    whose names may be the user's, so a word in them is returned unchanged.
-    """
+    """Return the stored spelling of a word, unless braces show that it may be the user's name."""
     before = match.string[: match.start()]
     return match[0] if before.count("{") > before.count("}") else STORED_SPELLINGS[match[0]]
 

@@ -15,7 +15,7 @@ from fedlocal.config.client_optimizer import (
     is_sgd_or_adam_configured,
     unwrap_optimizer,
 )
-from fedlocal.config.errors import instantiate_group
+from fedlocal.config.errors import instantiate_group, instantiate_optional
 from fedlocal.config.hydra_state import imitate_job
 from fedlocal.config.named_clients import temporary_default_client_count
 from fedlocal.config.overrides import select_value
@@ -94,7 +94,7 @@ def resolve_training_setup(cfg: DictConfig) -> TrainingSetup:
             optimizer = _describe_optimizer(inner) | {"inner": cfg.hydra.runtime.choices.inner}
             optimizer.pop("inner._target_", None)
             optimizer |= {f"inner.{key}": value for key, value in cfg.inner.items()}
-        period = instantiate_group("period", cfg.get("period"), _convert_="all") or strategy.period
+        period = instantiate_optional(cfg, "period") or strategy.period
         rounds = strategy.rounds or cfg.rounds
         lr = cfg.strategy.get("lr", getattr(inner, "lr", None))
         return TrainingSetup(cfg, optimizer, lr, rounds, period.steps_in(rounds), period)

@@ -2,20 +2,22 @@
 
 `sgd`, `adam` and `adamw` are the targets of the options with these names. Each returns an
 optimizer's class with the option's settings. The learning rate, the weight decay and the treatment
-of the optimizer state between rounds remain those of the strategy.
+of the optimizer state between rounds remain those of the strategy. A setting of None takes the
+strategy's value if it has one, and otherwise PyTorch's default.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import fields, replace
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from omegaconf import DictConfig
 
-from fedlocal.config.errors import instantiate_group
+from fedlocal.config.errors import instantiate_group, instantiate_optional
 from fedlocal.config.target_lookup import locate_target
-from fedlocal.slots import Companion, Guarantee, InnerOptimiser
+from fedlocal.slots import Guarantee, InnerOptimiser
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.inner import SGD, Adam, AdamW, Buffers, Momentum, WeightedIterate
 from fedlocal.slots.inner import sgd as plain_or_momentum
@@ -46,19 +48,12 @@ _LINEAR_STEPS_REASON = "it computes with the clients' updates as known multiples
 
 
 def sgd(momentum: float | None = None, nesterov: bool | None = None) -> OptimizerFactory:
-    """Return a factory for SGD as the clients' optimizer; this is the config option `inner=sgd`.
-
-    The strategy supplies the learning rate and weight decay. An argument of None is not passed on.
-    """
+    """Return a factory of SGD, for `inner=sgd`."""
     return _bind_settings(plain_or_momentum, momentum=momentum, nesterov=nesterov)
 
 
 def adam(betas: tuple[float, float] | None = None, eps: float | None = None) -> OptimizerFactory:
-    """Return a factory for Adam as the clients' optimizer, for the config option `inner=adam`.
-
-    The strategy supplies the learning rate and weight decay. An argument of None takes the
-    strategy's value if it has one, and otherwise PyTorch's default.
-    """
+    """Return a factory of Adam, for `inner=adam`."""
     return _bind_settings(Adam, betas=_parse_betas(betas), eps=eps)
 
 
@@ -67,11 +62,7 @@ def adamw(
     eps: float | None = None,
     decayed: DecayedParameters | None = None,
 ) -> OptimizerFactory:
-    """Return a factory for AdamW as the clients' optimizer, for the config option `inner=adamw`.
-
-    The strategy supplies the learning rate and weight decay. An argument of None takes the
-    strategy's value if it has one, and otherwise PyTorch's default.
-    """
+    """Return a factory of AdamW, for `inner=adamw`."""
     return _bind_settings(_build_adamw, betas=_parse_betas(betas), eps=eps, decayed=decayed)
 
 
@@ -104,63 +95,47 @@ def apply_client_optimizer(
 ) -> Strategy:
     """Return the strategy with the client optimizer that `cfg.inner` chooses, if it chooses one.
 
-    Args:
-        cfg: The configuration.
-        strategy: The strategy with its own optimizer.
-        make_strategy: Builds that strategy again with other arguments.
+    `make_strategy` builds the strategy again with other arguments, such as SGD's momentum.
 
     Raises:
         ValueError: The strategy needs its own optimizer, or a setting would have no effect.
     """
     if cfg.get("inner") is None:
         return strategy
-    if _is_baseline(cfg):
-        return _apply_baseline_optimizer(cfg, strategy, make_strategy)
-    if not is_sgd_or_adam_configured(cfg):
-        return _replace_optimizer(strategy, _build_adamw_replacement(cfg, strategy.inner))
-    choice: OptimizerFactory = instantiate_group("inner", cfg.inner, _convert_="all")
-    original = unwrap_optimizer(strategy.inner)
-    if isinstance(original, SGD):
-        return _replace_sgd_with_adam(cfg, strategy, choice, make_strategy)
-    return _replace_optimizer(
-        strategy, _convert_adam_to_chosen_optimizer(cfg, strategy.inner, choice)
-    )
-
-
-def _is_baseline(cfg: DictConfig) -> bool:
-    """Return whether the strategy is a baseline: `local_only`, or centralized (`pooled`)."""
+    choice = instantiate_optional(cfg, "inner") if is_sgd_or_adam_configured(cfg) else None
+    is_sgd = choice is not None and choice.func is plain_or_momentum
     target = cfg.strategy._target_
-    weights = cfg.strategy.get("weights")
-    is_pooled = (target, weights) == ("strategies.minibatch_sgd", "examples")
-    return is_pooled or target == "strategies.local_only"
+    is_pooled = (target, cfg.strategy.get("weights")) == ("strategies.minibatch_sgd", "examples")
+    if is_pooled or target == "strategies.local_only":
+        if choice is not None and is_sgd:
+            return make_strategy(**choice.keywords)
+        inner = _build_baseline_optimizer(cfg, strategy.inner, choice)
+        # Centralized training applies any optimizer but SGD on the server, to the mean gradient.
+        mixing = PooledGradientStep(replace(inner, lr=1.0)) if is_pooled else strategy.mixing
+        return replace(strategy, inner=inner, mixing=mixing)
+    if choice is None:
+        return _replace_optimizer(strategy, _build_adamw_replacement(cfg, strategy.inner))
+    if not isinstance(unwrap_optimizer(strategy.inner), SGD):
+        return _replace_optimizer(strategy, _convert_adam(cfg, strategy.inner, choice))
+    if not is_sgd:
+        return _replace_sgd_with_adam(cfg, strategy, choice, make_strategy)
+    for key in choice.keywords:
+        raise ValueError(
+            f"{target} has its own SGD; set strategy.{_name_key(key, cfg.strategy)} for it"
+        )
+    return strategy
 
 
-def _apply_baseline_optimizer(
-    cfg: DictConfig, strategy: Strategy, make_strategy: Callable[..., Strategy]
-) -> Strategy:
-    """Return a local-only or centralized baseline with the optimizer that `cfg.inner` chooses.
-
-    The centralized baseline (`pooled`) applies any optimizer but SGD on the server, to the mean
-    gradient. `make_strategy` builds `strategy` again with other arguments, such as SGD's momentum.
-    """
-    original: Any = strategy.inner
-    choice: OptimizerFactory | None = (
-        instantiate_group("inner", cfg.inner, _convert_="all")
-        if is_sgd_or_adam_configured(cfg)
-        else None
-    )
-    if choice is not None and choice.func is plain_or_momentum:
-        return make_strategy(**choice.keywords)
-    _reject_sgd_momentum(cfg, original)
-    optimizer: Any = (choice or AdamW)(original.lr, "keep", weight_decay=original.weight_decay)
+def _build_baseline_optimizer(cfg: DictConfig, sgd: Any, choice: OptimizerFactory | None) -> Any:
+    """Return the optimizer that replaces a baseline's SGD."""
+    _reject_sgd_momentum(cfg, sgd)
+    optimizer: Any = (choice or AdamW)(sgd.lr, "keep", weight_decay=sgd.weight_decay)
     if choice is None:
         optimizer = _build_adamw_replacement(cfg, optimizer)
     if isinstance(optimizer, AdamW):
         # A configuration has lists, and a component must be hashable.
         optimizer = replace(optimizer, betas=_parse_betas(optimizer.betas))
-    if cfg.strategy._target_ == "strategies.local_only":
-        return replace(strategy, inner=optimizer)
-    return replace(strategy, inner=optimizer, mixing=PooledGradientStep(replace(optimizer, lr=1.0)))
+    return optimizer
 
 
 def unwrap_optimizer(inner: InnerOptimiser) -> InnerOptimiser:
@@ -208,125 +183,75 @@ def _build_adamw_replacement(cfg: DictConfig, original: InnerOptimiser) -> Inner
             " adamw, or strategy=diloco or adamw"
         )
     make = instantiate_group("inner", cfg.inner, _convert_="all", _partial_=True)
-    return make(
-        **{
-            key: value
-            for key, value in _get_hyperparameters(original).items()
-            if key not in cfg.inner
-        }
-    )
+    inherited = _get_hyperparameters(original)
+    return make(**{key: value for key, value in inherited.items() if key not in cfg.inner})
 
 
-def _convert_adam_to_chosen_optimizer(
-    cfg: DictConfig, original_optimizer: InnerOptimiser, make_optimizer: OptimizerFactory
-) -> Buffered:
+def _convert_adam(cfg: DictConfig, wrapped: InnerOptimiser, choice: OptimizerFactory) -> Buffered:
     """Build the SGD, Adam or AdamW that the user chose in place of a strategy's Adam or AdamW.
 
-    Args:
-        cfg: The run's configuration.
-        original_optimizer: The strategy's client optimizer. Its learning rate, weight decay and
-            treatment of state between rounds carry over, as do its betas and eps where they apply.
-        make_optimizer: Factory of the new optimizer, whose own settings take precedence.
+    Its betas and eps carry over where they apply, unless the choice has its own.
 
     Raises:
         ValueError: The strategy depends on its own optimizer, or a setting is given twice.
     """
-    original: Any = unwrap_optimizer(original_optimizer)
+    original: Any = unwrap_optimizer(wrapped)
     if type(original) not in (Adam, AdamW, LayeredAdamW):
-        raise _build_incompatibility_error(
-            cfg, f"its optimizer {type(original).__name__} is part of the method"
-        )
-    _reject_duplicate_hyperparameters(
-        cfg, [key for key in ("betas", "eps") if key in make_optimizer.keywords]
-    )
-    if make_optimizer.func is _build_adamw and type(original) is not Adam:
-        if "decayed" not in make_optimizer.keywords:
-            return replace(original, **make_optimizer.keywords)
-        return _build_adamw(**_get_hyperparameters(original) | make_optimizer.keywords)
+        _refuse(cfg, f"its optimizer {type(original).__name__} is part of the method")
+    for key in (key for key in ("betas", "eps") if key in choice.keywords and key in cfg.strategy):
+        raise ValueError(f"inner.{key} would hide strategy.{key}; set strategy.{key} instead")
+    if choice.func is _build_adamw and type(original) is not Adam:
+        if "decayed" not in choice.keywords:
+            return replace(original, **choice.keywords)
+        return _build_adamw(**_get_hyperparameters(original) | choice.keywords)
     if type(original) is LayeredAdamW and original.decayed != "all":
-        raise _build_incompatibility_error(
-            cfg, f"only AdamW supports decayed={original.decayed}", "strategy.decayed=all"
-        )
+        _refuse(cfg, f"only AdamW supports decayed={original.decayed}", "strategy.decayed=all")
     if "optimiser" in cfg.strategy:
-        raise _build_incompatibility_error(
-            cfg, "strategy.optimizer has chosen AdamW", "its default"
-        )
+        _refuse(cfg, "strategy.optimizer has chosen AdamW", "its default")
     shared = {"lr": original.lr, "buffers": original.buffers, "weight_decay": original.weight_decay}
-    if make_optimizer.func is not plain_or_momentum:
-        return make_optimizer(
-            **shared, **{"betas": original.betas, "eps": original.eps} | make_optimizer.keywords
-        )
-    if isinstance(original_optimizer, Desynced):
-        raise _build_incompatibility_error(cfg, "it averages Adam's two moments")
-    return make_optimizer(**shared)
+    if choice.func is not plain_or_momentum:
+        return choice(**shared, **{"betas": original.betas, "eps": original.eps} | choice.keywords)
+    if isinstance(wrapped, Desynced):
+        _refuse(cfg, "it averages Adam's two moments")
+    return choice(**shared)
 
 
 def _replace_sgd_with_adam(
     cfg: DictConfig,
     strategy: Strategy,
-    make_optimizer: OptimizerFactory,
+    choice: OptimizerFactory,
     make_strategy: Callable[..., Strategy],
 ) -> Strategy:
     """Return the strategy with Adam or AdamW in place of SGD, also for its personalized models.
 
-    Args:
-        cfg: The run's configuration.
-        strategy: A strategy whose clients use SGD.
-        make_optimizer: Factory of the optimizer that the user chose. Choosing SGD changes nothing.
-        make_strategy: Builds the strategy again with other arguments.
-
     Raises:
-        ValueError: The strategy needs SGD, or a setting cannot apply to the chosen optimizer.
+        ValueError: The strategy needs SGD, or has a setting that only SGD can apply.
     """
-    if make_optimizer.func is plain_or_momentum:
-        for key in make_optimizer.keywords:
-            name = f"local_{key}" if f"local_{key}" in cfg.strategy else key
-            raise ValueError(f"{cfg.strategy._target_} has its own SGD; set strategy.{name} for it")
-        return strategy
+    linear = any(Guarantee.LINEAR_STEPS in part.requires for _, part in strategy.components())
+    if reason := _LINEAR_STEPS_REASON if linear else DEFINED_BY_SGD.get(cfg.strategy._target_):
+        _refuse(cfg, f"it needs SGD, because {reason}", "for example strategy=fedavg")
     original: Any = unwrap_optimizer(strategy.inner)
-    _check_allows_adam(cfg, strategy)
+    _reject_sgd_momentum(cfg, original)
+    if type(original) is not SGD:
+        _refuse(cfg, f"its optimizer {type(original).__name__} is part of the method")
     companion = strategy.companion
-    if make_optimizer.func is _build_adamw and (
-        decay_of(strategy.correction) or _get_personalized_weight_decay(companion)
-    ):
+    has_decay = decay_of(strategy.correction) or getattr(companion, "weight_decay", 0.0)
+    if choice.func is _build_adamw and has_decay:
         reason = "it adds strategy.weight_decay to the gradients, so the decay cannot be decoupled"
-        raise _build_incompatibility_error(cfg, reason, "inner=adam")
-    optimizer = make_optimizer(
-        original.lr,
-        _infer_optimizer_state_policy(cfg, original, make_strategy),
-        weight_decay=original.weight_decay,
-    )
+        _refuse(cfg, reason, "inner=adam")
+    buffers = _infer_optimizer_state_policy(cfg, original, make_strategy)
     if companion is not None and type(personal_sgd := getattr(companion, "inner", None)) is SGD:
-        personal_optimizer = make_optimizer(1.0, "reset", weight_decay=personal_sgd.weight_decay)
-        strategy = replace(strategy, companion=replace(companion, inner=personal_optimizer))
+        personal = choice(1.0, "reset", weight_decay=personal_sgd.weight_decay)
+        strategy = replace(strategy, companion=replace(companion, inner=personal))
+    optimizer = choice(original.lr, buffers, weight_decay=original.weight_decay)
     return _replace_optimizer(strategy, optimizer)
 
 
-def _check_allows_adam(cfg: DictConfig, strategy: Strategy) -> None:
-    """Raise ValueError if a strategy needs SGD, or has settings that only SGD can apply."""
-    linear = any(Guarantee.LINEAR_STEPS in part.requires for _, part in strategy.components())
-    if reason := _LINEAR_STEPS_REASON if linear else DEFINED_BY_SGD.get(cfg.strategy._target_):
-        raise _build_incompatibility_error(
-            cfg, f"it needs SGD, because {reason}", "for example strategy=fedavg"
-        )
-    original = unwrap_optimizer(strategy.inner)
-    _reject_sgd_momentum(cfg, original)
-    if type(original) is not SGD:
-        raise _build_incompatibility_error(
-            cfg, f"its optimizer {type(original).__name__} is part of the method"
-        )
-
-
 def _reject_sgd_momentum(cfg: DictConfig, optimizer: InnerOptimiser) -> None:
-    """Raise ValueError if the strategy's client `optimizer` is SGD with momentum.
-
-    This is called before another optimizer replaces SGD, which would silently drop the momentum.
-    """
+    """Raise ValueError for SGD with momentum, which another optimizer would silently drop."""
     if isinstance(optimizer, Momentum):
-        key = f"strategy.{_find_momentum_key(cfg.strategy)}"
-        raise _build_incompatibility_error(
-            cfg, f"{key}={optimizer.momentum} applies only to SGD", f"{key}=0 and inner.betas"
-        )
+        key = f"strategy.{_name_key('momentum', cfg.strategy)}"
+        _refuse(cfg, f"{key}={optimizer.momentum} applies only to SGD", f"{key}=0 and inner.betas")
 
 
 def _infer_optimizer_state_policy(
@@ -344,43 +269,17 @@ def _infer_optimizer_state_policy(
     parameters = read_signature(make_strategy).parameters
     if optimizer.buffers != "keep":
         return optimizer.buffers
-    key = _find_momentum_key(parameters)
-    try:
-        with_momentum = (
-            unwrap_optimizer(make_strategy(**{key: 0.5}).inner) if key in parameters else optimizer
-        )
-    except ValueError:
-        # The strategy takes no momentum.
-        with_momentum = optimizer
+    with_momentum: InnerOptimiser = optimizer
+    if (key := _name_key("momentum", parameters)) in parameters:
+        # The strategy may refuse any momentum.
+        with suppress(ValueError):
+            with_momentum = unwrap_optimizer(make_strategy(**{key: 0.5}).inner)
     if type(with_momentum) is Momentum:
         return with_momentum.buffers
     if type(with_momentum) is not SGD:
         reason = "it restarts the optimizer state on a schedule that only SGD supports"
-        raise _build_incompatibility_error(cfg, reason, "strategy.buffers=keep")
+        _refuse(cfg, reason, "strategy.buffers=keep")
     return optimizer.buffers if "buffers" in parameters else "reset"
-
-
-def _find_momentum_key(strategy_keys: Any) -> str:
-    """Return the strategy setting for client momentum: "local_momentum" or "momentum".
-
-    The first is returned if it is among `strategy_keys`, the names of the strategy's settings.
-    """
-    return "local_momentum" if "local_momentum" in strategy_keys else "momentum"
-
-
-def _reject_duplicate_hyperparameters(cfg: DictConfig, optimizer_keys: list[str]) -> None:
-    """Raise ValueError if a hyperparameter is set for both the optimizer and the strategy.
-
-    `optimizer_keys` has the names, such as "betas", that are set under `cfg.inner`, the client
-    optimizer.
-    """
-    for key in (key for key in optimizer_keys if key in cfg.strategy):
-        raise ValueError(f"inner.{key} would hide strategy.{key}; set strategy.{key} instead")
-
-
-def _get_personalized_weight_decay(companion: Companion | None) -> float:
-    """Return the weight decay of `companion`, the trainer of personalized models, or else 0."""
-    return getattr(companion, "weight_decay", 0.0)
 
 
 def _get_hyperparameters(optimizer: InnerOptimiser) -> dict[str, Any]:
@@ -388,12 +287,14 @@ def _get_hyperparameters(optimizer: InnerOptimiser) -> dict[str, Any]:
     return {one.name: getattr(optimizer, one.name) for one in fields(optimizer) if one.repr}
 
 
-def _build_incompatibility_error(cfg: DictConfig, reason: str, alternative: str = "") -> ValueError:
-    """Build the error for a client optimizer (`inner=`) that the strategy does not support.
+def _name_key(key: str, strategy_keys: Any) -> str:
+    """Return a strategy's name for a setting of its clients' SGD, such as `local_momentum`."""
+    return f"local_{key}" if f"local_{key}" in strategy_keys else key
 
-    The message gives `reason`, and suggests the setting `alternative` if that is not empty.
-    """
-    return ValueError(
+
+def _refuse(cfg: DictConfig, reason: str, alternative: str = "") -> NoReturn:
+    """Raise the ValueError for an optimizer that the strategy does not support."""
+    raise ValueError(
         f"inner={cfg.inner._target_.rpartition('.')[2]} does not work with {cfg.strategy._target_}:"
         f" {reason}; leave inner= out{f', or use {alternative}' if alternative else ''}"
     )

@@ -1,6 +1,6 @@
 """Load, cache and preprocess the dataset that a configuration describes."""
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import deepcopy
@@ -12,9 +12,9 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import InterpolationResolutionError
 
-from fedlocal.config.components import build_client_test_sets, has_explicit_loss
+from fedlocal.config.components import has_explicit_loss
 from fedlocal.config.data_function import DataFunction, has_custom_dataset_loader
-from fedlocal.config.dataset_clients import build_clients
+from fedlocal.config.dataset_clients import build_client_test_sets, build_clients
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.held_out_sets import (
     check_text_window_overlap,
@@ -25,6 +25,7 @@ from fedlocal.config.held_out_sets import (
 )
 from fedlocal.config.model import import_custom_forward
 from fedlocal.config.named_clients import fill_data_derived_settings, temporary_default_client_count
+from fedlocal.config.overrides import omit_keys
 from fedlocal.config.partition import is_split_by_client_id
 from fedlocal.config.partitions_used import Partition
 from fedlocal.data.clients import are_all_clients_remote
@@ -66,11 +67,9 @@ def cache_datasets_across_jobs() -> Iterator[None]:
 
 
 def build_dataset(
-    cfg: DictConfig,
-    preprocessing: str | None = None,
-    data_function: DataFunction | None = None,
+    cfg: DictConfig, preprocessing: str | None = None, data_function: DataFunction | None = None
 ) -> Dataset:
-    """Load the dataset of `cfg.dataset`, and split off a validation set if one is configured.
+    """Load the dataset of `cfg.dataset`, with its splits and size limits.
 
     Args:
         cfg: The configuration of the run.
@@ -79,26 +78,21 @@ def build_dataset(
     """
     if data_function is None and has_custom_dataset_loader(cfg.dataset):
         data_function = DataFunction(cfg)
+    load = partial(_load_and_split_dataset, cfg, preprocessing, data_function)
     cache = _dataset_cache.get()
     # Datasets of users may keep a state.
-    if (
-        preprocessing is not None
-        or cache is None
-        or not str(cfg.dataset._target_).startswith("fedlocal.data.")
-    ):
-        return _load_and_split_dataset(cfg, preprocessing, data_function)
-    key = OmegaConf.to_yaml(cfg.dataset, resolve=True)
-    if key not in cache:
+    is_builtin = str(cfg.dataset._target_).startswith("fedlocal.data.")
+    if preprocessing is not None or cache is None or not is_builtin:
+        return load()
+    if (key := OmegaConf.to_yaml(cfg.dataset, resolve=True)) not in cache:
         cache.clear()
-    return _load_once(cache, key, partial(_load_and_split_dataset, cfg))
+    return _load_once(key, load)
 
 
-def _load_once(cache: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset:
-    """Return the dataset cached under `key`, calling `load` if it is not cached yet.
-
-    The warnings of loading are cached too, and added to the warning log of each job that calls
-    this.
-    """
+def _load_once(key: str, load: Callable[[], Dataset]) -> Dataset:
+    """Return the cached or else the loaded dataset; each job gets the warnings of its loading."""
+    if (cache := _dataset_cache.get()) is None:
+        return load()
     if key not in cache:
         with collect_warnings() as collected:
             cache[key] = load(), collected.messages
@@ -108,31 +102,17 @@ def _load_once(cache: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset:
 
 
 def load_data_and_fill_settings(
-    cfg: DictConfig,
-    unset_keys: Collection[str],
-    preprocessing: str | None,
-    data_function: DataFunction | None,
+    cfg: DictConfig, unset_keys: Collection[str], load: Callable[[], Dataset]
 ) -> tuple[Dataset, str]:
-    """Load the dataset, and set the client count `K` and the partition from its client ids.
+    """Load the dataset, and return it with the result of `fill_data_derived_settings`.
 
     A dataset whose settings refer to `K` is loaded again with the decided value.
-
-    Args:
-        cfg: The configuration of the run; changed in place.
-        unset_keys: Those of "K" and "partition" that the user left for the data to decide.
-        preprocessing: When a run on tabular data is resumed, its saved preprocessing as JSON.
-        data_function: The user's own dataset loader, if the job has imported it already.
-
-    Returns:
-        The dataset, and a message that names the chosen values; "" if no default changed.
     """
     initial_settings = _format_dataset_settings(cfg)
     with temporary_default_client_count(cfg) if initial_settings is None else nullcontext():
-        dataset = build_dataset(cfg, preprocessing, data_function)
+        dataset = load()
     advice = fill_data_derived_settings(cfg, unset_keys, dataset)
-    if _format_dataset_settings(cfg) != initial_settings:
-        dataset = build_dataset(cfg, preprocessing, data_function)
-    return dataset, advice
+    return dataset if _format_dataset_settings(cfg) == initial_settings else load(), advice
 
 
 def _format_dataset_settings(cfg: DictConfig) -> str | None:
@@ -148,20 +128,9 @@ def _format_dataset_settings(cfg: DictConfig) -> str | None:
 
 
 def _load_and_split_dataset(
-    cfg: DictConfig,
-    preprocessing: str | None = None,
-    data_function: DataFunction | None = None,
+    cfg: DictConfig, preprocessing: str | None, data_function: DataFunction | None
 ) -> Dataset:
-    """Load the dataset without a cache, and apply the configured splits and size limits.
-
-    A cross-validation fold or a held-out client may become the test set, and a fraction of the
-    training examples may become the validation set.
-
-    Args:
-        cfg: The configuration of the run.
-        preprocessing: When a run on tabular data is resumed, its saved preprocessing as JSON.
-        data_function: The user's own dataset loader; None for a built-in dataset.
-    """
+    """Do the work of `build_dataset` without a cache."""
     # The copy keeps its parent: a dataset may refer to the rest of the configuration.
     group = deepcopy(cfg.dataset)
     options = select_generic_dataset_options(cfg.dataset)
@@ -173,11 +142,15 @@ def _load_and_split_dataset(
     test_part = choose_test_fold_or_client(cfg)
     limit = options.get("limit")
     train_limit = options.get("train_limit")
-    load = partial(_call_dataset_loader, cfg, data_function)
+    load = partial(_call_loader, cfg, data_function)
     dataset = (
-        load(group) if test_part is None else load_with_held_out_test_set(test_part, group, load)
+        load_with_held_out_test_set(test_part, group, load)
+        if test_part is not None
+        else load(group)
     )
-    _warn_of_unused_streaming_options(cfg.dataset, dataset, options)
+    if not (isinstance(dataset.x_train, StreamedInputs) or are_all_clients_remote(dataset.here)):
+        # A user's loader may give these keys another meaning.
+        _warn_of_unused_streaming(options if data_function else cfg.dataset, dataset)
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
         # `fit_table_preprocessing` computes the inputs once the training examples are known.
         dataset = dataset.unprepared
@@ -236,76 +209,36 @@ def build_dataset_conversion_flags(cfg: DictConfig) -> dict[str, bool]:
     }
 
 
-def _call_dataset_loader(
-    cfg: DictConfig, data_function: DataFunction | None, group: DictConfig
-) -> Dataset:
-    """Call the configured dataset loader, and convert its result to a `Dataset`.
+def _call_loader(cfg: DictConfig, data_function: DataFunction | None, group: DictConfig) -> Dataset:
+    """Call the loader with `group`, a modified copy of `cfg.dataset`, and convert its result."""
+    generic = select_generic_dataset_options(group)
 
-    Args:
-        cfg: The configuration of the run.
-        data_function: Wrapper that seeds and calls a user's loader; None for a built-in loader.
-        group: The dataset settings to load with, which may be a modified copy of `cfg.dataset`.
-    """
+    def needs_ids() -> bool:
+        with temporary_default_client_count(cfg):
+            return isinstance(choose_test_fold_or_client(cfg), Site) or is_split_by_client_id(cfg)
+
+    def bind() -> tuple[Callable[[], Any], Callable[..., Dataset]]:
+        options = {key: generic[key] for key in ("stream", "workers") if key in generic}
+        options |= build_dataset_conversion_flags(cfg) if data_function else {}
+        arguments = omit_keys(group, [VALIDATION_FRACTION_KEY, *generic])
+        call = partial(instantiate_group, "dataset", arguments)
+        return call, partial(as_dataset, name=group._target_, needs_ids=needs_ids, **options)
+
     if data_function is not None:
-        return data_function.load(group, partial(_bind_dataset_loader, cfg))
-    call_loader, to_dataset = _bind_dataset_loader(cfg, group)
-    return to_dataset(call_loader())
+        return data_function.load(bind)
+    call, to_dataset = bind()
+    return to_dataset(call())
 
 
-def _bind_dataset_loader(
-    cfg: DictConfig, group: DictConfig
-) -> tuple[Callable[[], Any], Callable[..., Dataset]]:
-    """Bind the dataset settings `group` to the loader that they name, without calling it yet.
-
-    Returns:
-        A function without arguments that calls the loader, and a function that converts the
-        loader's result to a `Dataset`.
-    """
-    generic_options = select_generic_dataset_options(group)
-    options = {key: generic_options[key] for key in ("stream", "workers") if key in generic_options}
-    if has_custom_dataset_loader(group):
-        options |= build_dataset_conversion_flags(cfg)
-    arguments = deepcopy(group)
-    with open_dict(arguments):
-        for key in (VALIDATION_FRACTION_KEY, *generic_options):
-            arguments.pop(key, None)
-    call = partial(instantiate_group, "dataset", arguments)
-    needs_ids = partial(_needs_client_ids, cfg)
-    return call, partial(as_dataset, name=group._target_, needs_ids=needs_ids, **options)
-
-
-def _needs_client_ids(cfg: DictConfig) -> bool:
-    """Return whether the run needs each example's client id, to partition or hold out by it."""
-    with temporary_default_client_count(cfg):
-        return isinstance(choose_test_fold_or_client(cfg), Site) or is_split_by_client_id(cfg)
-
-
-def _warn_of_unused_streaming_options(
-    dataset_config: DictConfig, dataset: Dataset, generic_keys: Collection[str]
-) -> None:
-    """Warn if `dataset.stream` or `dataset.workers` is set, but the data are held in memory.
-
-    Args:
-        dataset_config: The dataset settings.
-        dataset: The loaded dataset.
-        generic_keys: The settings that fedlocal applies instead of passing them to the loader. For
-            a user's loader, only these can cause a warning.
-    """
-    if isinstance(dataset.x_train, StreamedInputs) or are_all_clients_remote(dataset.here):
-        return
-    is_builtin = str(dataset_config._target_).startswith("fedlocal.")
-    set_keys = [
-        key
-        for key in ("stream", "workers")
-        if dataset_config.get(key) and (is_builtin or key in generic_keys)
-    ]
-    if "stream" in set_keys:
+def _warn_of_unused_streaming(settings: Mapping[Any, Any], dataset: Dataset) -> None:
+    """Warn of `dataset.stream` or `dataset.workers` for data that are held in memory."""
+    if settings.get("stream"):
         log.warning(
             "dataset.stream has no effect on %s, whose examples are loaded; it applies to folders"
             " of images, and to a function that returns torch Datasets",
             dataset.name,
         )
-    elif set_keys:
+    elif settings.get("workers"):
         log.warning("dataset.workers has no effect without dataset.stream=true")
 
 
@@ -327,10 +260,7 @@ def fit_table_preprocessing(cfg: DictConfig, dataset: Dataset, partition: Partit
     if holds_out_tests:
         clients, _ = hold_out_client_examples(clients, cfg.evaluate.client_fraction, cfg.seed)
     key = f"{id(raw_table)} trained on {sha256(clients.held.tobytes()).hexdigest()}"
-    cache = _dataset_cache.get()
-    if cache is None:
-        return raw_table.preprocess_splits(clients.held)
-    return _load_once(cache, key, partial(raw_table.preprocess_splits, clients.held))
+    return _load_once(key, partial(raw_table.preprocess_splits, clients.held))
 
 
 def build_dataset_hash_function(dataset: Dataset) -> Callable[[], str]:

@@ -106,14 +106,9 @@ def _infer_file_preprocessing(dataset: Dataset, dataset_config: DictConfig) -> I
     if scaling is None or not dataset.has_labels or len(shape) < 2 or shape[:-2] not in _CHANNELS:
         return None
     loader = getattr(locate_target("dataset", dataset_config._target_), "__module__", "")
-    fit = (
-        _RESIZE_MODES.get(loader.removeprefix("fedlocal.data.loaders."))
-        if dataset_config.get("size")
-        else None
-    )
-    background = (
-        tuple(dataset_config.background) if fit and dataset_config.get("background") else None
-    )
+    mode = _RESIZE_MODES.get(loader.removeprefix("fedlocal.data.loaders."))
+    fit = mode if dataset_config.get("size") else None
+    background = tuple(color) if fit and (color := dataset_config.get("background")) else None
     holder = dataset.preparation.target if dataset.preparation else dataset.vocabulary
     names = getattr(holder, "classes", None) or ()
     names = names if len(names) == dataset.num_outputs else range(dataset.num_outputs)
@@ -121,41 +116,28 @@ def _infer_file_preprocessing(dataset: Dataset, dataset_config: DictConfig) -> I
 
 
 def read_image_format(path: Path) -> ImageFormat:
-    """Read a run's `image_format.json`.
+    """Read a run's `image_format.json`; raise ValueError if it is damaged, or of a later format."""
 
-    Raises:
-        ValueError: The file is damaged, or has a later format.
-    """
+    def parse_scaling(entry: dict[str, Any]) -> Pixels:
+        return Pixels(*(tuple(map(float, entry[key])) for key in ("mean", "std")))
+
     content = read_json(path)
     with wrap_parse_errors(path, "the image format of a run", "restore the file, or remove it"):
         images = upgrade("image_format", content, path)["images"]
-        size = tuple(map(int, images["size"]))
-        scaling = images["scaling"]
-        pretrained = images["pretrained"]
-        transform_input = images["transform_input"]
-        reading = images.get("reading")
+        if reading := images.get("reading"):
+            if reading["fit"] not in (None, *_RESIZE_MODES.values()):
+                raise ValueError(f"the fit {reading['fit']!r} is unknown")
+            reading = ImageReading(
+                shape=tuple(map(int, reading["shape"])),
+                scaling=parse_scaling(reading["scaling"]),
+                fit=reading["fit"],
+                background=reading["background"] and tuple(map(int, reading["background"])),
+                classes=tuple(map(str, reading["classes"])),
+            )
         return ImageFormat(
-            size=size,
-            scaling=scaling and _parse_image_normalization(scaling),
-            pretrained=pretrained,
-            transform_input=transform_input,
-            reading=reading and _parse_file_preprocessing(reading),
+            size=tuple(map(int, images["size"])),
+            scaling=images["scaling"] and parse_scaling(images["scaling"]),
+            pretrained=images["pretrained"],
+            transform_input=images["transform_input"],
+            reading=reading,
         )
-
-
-def _parse_file_preprocessing(json_entry: dict[str, Any]) -> ImageReading:
-    """Parse the preprocessing of image files from its entry in `image_format.json`."""
-    if json_entry["fit"] not in (None, *_RESIZE_MODES.values()):
-        raise ValueError(f"the fit {json_entry['fit']!r} is unknown")
-    return ImageReading(
-        shape=tuple(map(int, json_entry["shape"])),
-        scaling=_parse_image_normalization(json_entry["scaling"]),
-        fit=json_entry["fit"],
-        background=json_entry["background"] and tuple(map(int, json_entry["background"])),
-        classes=tuple(map(str, json_entry["classes"])),
-    )
-
-
-def _parse_image_normalization(json_entry: dict[str, Any]) -> Pixels:
-    """Parse the per-channel mean and std from their entry in `image_format.json`."""
-    return Pixels(*(tuple(map(float, json_entry[key])) for key in ("mean", "std")))

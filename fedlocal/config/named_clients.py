@@ -7,14 +7,13 @@ gave under the key `DATA_DERIVED_KEY`, and the build of a run fills them in and 
 import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from importlib.resources import files
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
+from fedlocal.config.option_files import read_installed_file
 from fedlocal.utils.plurals import format_count
-from fedlocal.utils.reading import read_text
 from fedlocal.utils.run_warnings import get_logger
 
 if TYPE_CHECKING:
@@ -34,16 +33,7 @@ _DATASETS_WITH_CLIENT_IDS = (
 
 
 def mark_data_derived_settings(cfg: DictConfig, stated_keys: Collection[str]) -> None:
-    """Record in `cfg` whether `partition` and the client count `K` are left to the dataset.
-
-    If the dataset turns out to have client ids, they decide those of the two settings that the user
-    has not set. The list of these keys is stored under `DATA_DERIVED_KEY` until the data are
-    loaded.
-
-    Args:
-        cfg: A composed configuration; changed in place.
-        stated_keys: The top-level keys that the command line or a user's file sets.
-    """
+    """Record in `cfg` which of `partition` and `K` are not stated, and so are left to the data."""
     pop_data_derived_settings(cfg)
     target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
     is_builtin = str(target).startswith("fedlocal.")
@@ -91,10 +81,7 @@ def temporary_default_client_count(cfg: DictConfig) -> Iterator[None]:
 
 
 def pop_data_derived_settings(cfg: DictConfig) -> list[str]:
-    """Remove from `cfg` and return the list of settings that the dataset's client ids may decide.
-
-    The list has those of "partition" and "K" (the client count) that the user did not set.
-    """
+    """Remove from `cfg` and return the list of `mark_data_derived_settings`."""
     with open_dict(cfg):
         return [*cfg.pop(DATA_DERIVED_KEY, ())]
 
@@ -113,10 +100,11 @@ def fill_data_derived_settings(
         A message that names the chosen values; "" if the data changed no default.
     """
     count = _count_natural_clients(cfg, dataset)
-    default_split = _format_partition_overrides(cfg)
     if cfg.K is None:
-        cfg.K = count or _choose_client_count(dataset)
-        default_split = _format_partition_overrides(cfg)
+        # The examples of a group stay together.
+        most = len(dataset.x_train) if dataset.ties is None else dataset.ties.count
+        cfg.K = count or _count_distinct_client_ids(dataset) or min(DEFAULT_CLIENT_COUNT, most)
+    default_split = _format_partition_overrides(cfg)
     if not count:
         return ""
     # Another scheme may be unable to fill as many clients as the data name.
@@ -144,19 +132,11 @@ def has_natural_partition(cfg: DictConfig) -> bool:
 def use_natural_partition(cfg: DictConfig) -> None:
     """Switch `cfg` in place to `partition=natural`, which splits by the dataset's client ids."""
     if not has_natural_partition(cfg):
-        option = Path(str(files("fedlocal.conf") / "partition" / "natural.yaml"))
-        settings: Any = OmegaConf.create(read_text(option))
-        cfg.partition = settings
+        cfg.partition = OmegaConf.create(read_installed_file("partition/natural"))
 
 
 def warn_of_ignored_client_ids(cfg: DictConfig, dataset: Dataset, by_client_id: bool) -> None:
-    """Warn if the partition ignores the dataset's client ids, or merges its clients.
-
-    Args:
-        cfg: The configuration.
-        dataset: Its data.
-        by_client_id: Whether the partition keeps the examples of a named client together.
-    """
+    """Warn if the partition is not `by_client_id` although the data have ids, or merges them."""
     count = _count_natural_clients(cfg, dataset)
     if not count:
         return
@@ -166,17 +146,12 @@ def warn_of_ignored_client_ids(cfg: DictConfig, dataset: Dataset, by_client_id: 
     source = f"dataset.client={client}" if client else place or dataset.name
     if not by_client_id:
         log.warning(
-            "the run does not use the clients of %s; to use them, set partition=natural and K=%d."
-            " This run pools their examples and splits them by %s over %s",
-            source,
-            count,
-            cfg.partition._target_,
-            format_count(cfg.K, "client"),
+            f"the run does not use the clients of {source}; to use them, set partition=natural and"
+            f" K={count}. This run pools their examples and splits them by"
+            f" {cfg.partition._target_} over {format_count(cfg.K, 'client')}"
         )
     elif count > cfg.K:
-        log.warning(
-            "K=%d merges the %d clients of %s; K=%d keeps them apart", cfg.K, count, source, count
-        )
+        log.warning(f"K={cfg.K} merges the {count} clients of {source}; K={count} keeps them apart")
 
 
 def _count_natural_clients(cfg: DictConfig, dataset: Dataset) -> int:
@@ -191,16 +166,6 @@ def _count_natural_clients(cfg: DictConfig, dataset: Dataset) -> int:
     if dataset.here is not None or (is_generated and dataset.client_names is None):
         return 0
     return _count_distinct_client_ids(dataset)
-
-
-def _choose_client_count(dataset: Dataset) -> int:
-    """Return the default number of clients: one for each distinct client id of the dataset.
-
-    Without ids it is 8, but at most the number of training examples, or of groups of examples that
-    must stay together.
-    """
-    examples = len(dataset.x_train) if dataset.ties is None else dataset.ties.count
-    return _count_distinct_client_ids(dataset) or min(DEFAULT_CLIENT_COUNT, examples)
 
 
 def _count_distinct_client_ids(dataset: Dataset) -> int:

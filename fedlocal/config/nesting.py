@@ -2,6 +2,8 @@
 
 import re
 import sys
+from functools import cache
+from itertools import chain
 from typing import TextIO
 
 import yaml
@@ -31,32 +33,24 @@ def check_yaml_depth(stream: TextIO) -> None:
         ValueError: It is beyond `MAX_DEPTH` or `MAX_ALIASED`.
         yaml.YAMLError: The file is not valid YAML.
     """
-    # Depth and number of values of each anchor, and of each open collection with its anchor.
-    anchors: dict[str | None, tuple[int, int]] = {}
-    opened: list[tuple[str | None, int, int]] = [(None, 0, 0)]
-    aliased = 0
-    for event in yaml.parse(stream, yaml.SafeLoader):
-        depth = 0
-        size = 1
-        if isinstance(event, yaml.CollectionStartEvent):
-            _ensure_recursion_limit(len(opened), stream.name)
-            # An alias of a collection inside that collection has no end.
-            anchors[event.anchor] = MAX_DEPTH, 0
-            opened.append((event.anchor, 1, 1))
-            continue
-        if isinstance(event, yaml.CollectionEndEvent):
-            anchor, depth, size = opened.pop()
-            anchors[anchor] = depth, size
-        elif isinstance(event, yaml.AliasEvent):
-            depth, size = anchors.get(event.anchor, (0, 1))
-            _ensure_recursion_limit(len(opened) - 1 + depth, stream.name)
-            if (aliased := aliased + size) > MAX_ALIASED:
-                raise ValueError(
-                    f"{stream.name}: its YAML aliases expand to more than {MAX_ALIASED:,} values,"
-                    " which is the limit; keep large data in a separate file"
-                )
-        anchor, deepest, total = opened[-1]
-        opened[-1] = anchor, max(deepest, depth + 1), total + size
+
+    @cache
+    def count_values(node: yaml.Node, depth: int) -> int:
+        if isinstance(node, yaml.ScalarNode):
+            return 1
+        _ensure_recursion_limit(depth, stream.name)
+        children = chain(*node.value) if isinstance(node, yaml.MappingNode) else node.value
+        return 1 + sum(count_values(child, depth + 1) for child in children)
+
+    try:
+        root = yaml.compose(stream, yaml.SafeLoader)
+    except RecursionError:
+        return _ensure_recursion_limit(MAX_DEPTH + 1, stream.name)
+    if root is not None and count_values(root, 1) > MAX_ALIASED:
+        raise ValueError(
+            f"{stream.name}: its YAML aliases expand to more than {MAX_ALIASED:,} values, which is"
+            " the limit; keep large data in a separate file"
+        )
 
 
 def _ensure_recursion_limit(depth: int, name: str) -> None:

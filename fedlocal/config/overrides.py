@@ -2,7 +2,8 @@
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from copy import deepcopy
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -181,6 +182,14 @@ def delete_key(cfg: DictConfig, key: str) -> None:
     group, _, name = key.rpartition(".")
     with open_dict(node := OmegaConf.select(cfg, group)):
         del node[name]
+
+
+def omit_keys(group: DictConfig, keys: Iterable[str]) -> DictConfig:
+    """Return a copy of a group without some keys; it may still refer to the other settings."""
+    with open_dict(copy := deepcopy(group)):
+        for key in {*keys} & {*copy}:
+            del copy[key]
+    return copy
 
 
 def flatten_unresolved(cfg: DictConfig) -> dict[str, Any]:

@@ -95,6 +95,14 @@ def write_public_draft(folder: Path, draft: str) -> Path:
     return path
 
 
+def describe_public_draft(path: Path) -> str:
+    """Return the advice on the file of `write_public_draft`."""
+    return (
+        f"{path} lists the columns: fill in what is publicly known about them, and pass the file as"
+        " dataset.preparation"
+    )
+
+
 @contextmanager
 def write_draft_on_refusal(draft: str, folder: Path | None) -> Iterator[None]:
     """Write any draft of a table's public knowledge to the folder if a budget refuses the run."""
@@ -103,11 +111,8 @@ def write_draft_on_refusal(draft: str, folder: Path | None) -> Iterator[None]:
     except BudgetExceeded as error:
         if not draft or folder is None:
             raise
-        path = write_public_draft(folder, draft)
-        raise BudgetExceeded(
-            f"{error}. {path} lists the columns: fill in what is publicly known about them, and"
-            " pass the file as dataset.preparation"
-        ) from None
+        advice = describe_public_draft(write_public_draft(folder, draft))
+        raise BudgetExceeded(f"{error}. {advice}") from None
 
 
 def find_pretraining_privacy_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
@@ -132,7 +137,11 @@ def find_pretraining_privacy_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
         if _has_same_source(source_dataset, cfg.dataset):
             description = f"the initial weights, by the run on the same data in {folder}"
             guarantee = guarantee or get_dp_guarantee(summary.get("privacy") or {}) or UNPROTECTED
-        elif _has_same_loader_of_files(source_dataset, cfg.dataset):
+        elif (
+            (loader := cfg.dataset._target_) == source_dataset["_target_"]
+            and loader.startswith(BUILTIN_DATASET_PREFIX)
+            and "path" in source_dataset
+        ):
             # Another path may hold a copy.
             guarantee = None
         elif weights.is_dir() or _has_matching_checksum(weights):
@@ -173,9 +182,3 @@ def _has_same_source(first: Mapping[str, Any], second: Mapping[str, Any]) -> boo
 
 def _normalize_source(key: str, value: object) -> object:
     return Path(str(value)).expanduser().resolve() if key in ("path", "root") else str(value)
-
-
-def _has_same_loader_of_files(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
-    """Return whether one built-in loader reads both datasets, from the user's files."""
-    is_built_in = str(first["_target_"]).startswith(BUILTIN_DATASET_PREFIX)
-    return is_built_in and first["_target_"] == second["_target_"] and "path" in first

@@ -4,10 +4,11 @@ from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
-from omegaconf import DictConfig, OmegaConf, open_dict
+from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.known_keys import SHARED_RATE_KEYS
+from fedlocal.config.overrides import omit_keys
 from fedlocal.config.type_checks import select_shared_settings
 from fedlocal.slots.inner.base import ConstantRate, Rate
 from fedlocal.slots.inner.lr_schedules import (
@@ -32,20 +33,35 @@ def build_lr_schedule(cfg: DictConfig) -> Any:
     """
     group = cfg.get("rate")
     is_chosen = isinstance(group, DictConfig) and "_target_" in group
-    shared = select_shared_settings("rate", group, SHARED_RATE_KEYS) if is_chosen else {}
-    if not shared:
+    if not (shared := select_shared_settings("rate", group, SHARED_RATE_KEYS) if is_chosen else {}):
         return instantiate_group("rate", group, _convert_="all")
-    rate = instantiate_group("rate", _remove_keys(group, [*shared]), _convert_="all")
+    # A setting may refer to a shared key.
+    OmegaConf.resolve(group := deepcopy(group))
+    rate = instantiate_group("rate", omit_keys(group, shared), _convert_="all")
     if (decay_steps := shared.get("decay_steps")) is not None:
         check_integer("rate.decay_steps", decay_steps, 1)
         rate = _end_decay_at_step(rate, decay_steps)
-    warmup = {key: value for key, value in shared.items() if key.startswith("warmup_")}
-    if warmup and "warmup_steps" not in warmup:
+    if (
+        warmup := [key for key in shared if key.startswith("warmup_")]
+    ) and "warmup_steps" not in shared:
         log.warning("rate.%s has no effect without fedlocal's rate.warmup_steps", min(warmup))
-    if not (steps := warmup.get("warmup_steps")):
+    if not (steps := shared.get("warmup_steps")):
         return rate
-    by_round = warmup.get("warmup_by_round", group.get("by_round") is True)
-    return _add_warmup(rate, steps, warmup.get("warmup_first", 0.0), by_round)
+    check_integer("rate.warmup_steps", steps, 0)
+    if not 0 <= (first := shared.get("warmup_first", 0.0)) <= 1:
+        raise ValueError(f"rate.warmup_first must be a factor in [0, 1], got {first}")
+    if isinstance(rate, WarmupRate):
+        raise ValueError(
+            f"rate.warmup_steps={steps} would add a second warm-up to this schedule; leave"
+            " it out, or use rate=constant or rate=cosine"
+        )
+    if type(rate) is CosineRate or type(rate) is LinearRate:
+        # The decay starts after the warm-up.
+        rate = replace(rate, after=max(rate.after, steps))
+    by_round = shared.get("warmup_by_round", group.get("by_round") is True)
+    return WarmupRate(
+        rate if isinstance(rate, Rate) else ConstantRate(rate), steps, first, by_round
+    )
 
 
 def spread_decay_over_steps(rate: Any, period: Period) -> Any:
@@ -78,40 +94,3 @@ def warn_of_long_warmup(cfg: DictConfig, lr_schedule: object, total_steps: int |
             "the learning rate warm-up of %s=%s is longer than the run, which has %s local steps;"
             " lower %s", key, lr_schedule.steps, total_steps, key,
         )  # fmt: skip
-
-
-def _remove_keys(group: DictConfig, keys: list[str]) -> DictConfig:
-    """Return a resolved copy of a config group without these keys."""
-    # The copy keeps its parent: a setting may refer to the rest of the configuration.
-    copy = deepcopy(group)
-    # A setting may also refer to a removed key.
-    OmegaConf.resolve(copy)
-    with open_dict(copy):
-        for key in keys:
-            del copy[key]
-    return copy
-
-
-def _add_warmup(
-    rate: Rate | float, warmup_steps: int, start_factor: float, by_round: bool
-) -> WarmupRate:
-    """Wrap a learning rate or schedule in a warm-up; a cosine or linear decay starts after it.
-
-    Args:
-        rate: The learning rate or its schedule.
-        warmup_steps: Length of the warm-up in local steps.
-        start_factor: Value from which the learning rate factor grows to 1, in [0, 1].
-        by_round: Whether the factor changes only between rounds.
-    """
-    check_integer("rate.warmup_steps", warmup_steps, 0)
-    if not 0 <= start_factor <= 1:
-        raise ValueError(f"rate.warmup_first must be a factor in [0, 1], got {start_factor}")
-    if isinstance(rate, WarmupRate):
-        raise ValueError(
-            f"rate.warmup_steps={warmup_steps} would add a second warm-up to this schedule; leave"
-            " it out, or use rate=constant or rate=cosine"
-        )
-    if type(rate) is CosineRate or type(rate) is LinearRate:
-        rate = replace(rate, after=max(rate.after, warmup_steps))
-    schedule = rate if isinstance(rate, Rate) else ConstantRate(rate)
-    return WarmupRate(schedule, warmup_steps, start_factor, by_round)

@@ -7,7 +7,7 @@ from typing import Any
 from fedlocal.config.job import Job
 from fedlocal.config.redundancy import describe_partition
 from fedlocal.methods.simulation import get_scoring_settings
-from fedlocal.rounds.attacks import Attack, NoAttack
+from fedlocal.rounds.attacks import NoAttack
 from fedlocal.rounds.extensions.attack import get_attack
 from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.goal import find_budget
@@ -42,49 +42,50 @@ _TABLE_WARNINGS = ("float32 cannot tell", "inputs without a repeated value")
 
 
 def print_run_banner(job: Job, run_metadata: Mapping[str, Any]) -> None:
-    """Print the start-up summary of a run: its data, model, strategy, device and related notes.
-
-    `run_metadata` is the run's metadata, with its `config` and the `choices` of its config groups.
-    Warnings about the preprocessing of tabular data are also added to the run's warning log.
-    """
-    choices = run_metadata["choices"] | {
-        "model": _describe_model(run_metadata["choices"], run_metadata["config"]["model"]),
-        "partition": describe_partition(run_metadata["config"], run_metadata["choices"]),
-    }
-    notes = (
+    """Print a single run's data, model, strategy, device and related notes."""
+    config, choices = run_metadata["config"], run_metadata["choices"]
+    model = choices["model"]
+    if model in ("timm", "torchvision"):
+        model += f" {config['model'].get('name')}"
+    if config["model"].get("pretrained") is True:
+        model = f"pretrained {model}"
+    choices = choices | {"model": model, "partition": describe_partition(config, choices)}
+    for line in (
+        *_describe_table(job, is_single_run=True),
+        format_headline(job, choices),
         *_describe_inferred_partition(job),
         *_describe_evaluation_token_counts(job, choices),
         *_explain_high_memory_use(job, choices),
         get_scoring_settings(job.simulation).describe(),
-    )
-    _record_table_warnings(job)
-    for line in (*_describe_tabular_dataset(job), format_headline(job, choices), *notes):
+    ):
         print(escape_control_characters(line), flush=True)
 
 
 def print_sweep_banner(job: Job) -> None:
-    """Print a sweep job's start-up summary, skipping lines that the sweep has already printed.
-
-    The summary covers the preprocessing of tabular data, the device and how outputs are scored.
-    """
+    """Print a job's table, device and scoring, without the lines that its sweep has printed."""
     lines = (
-        *_describe_tabular_dataset(job, is_single_run=False),
+        *_describe_table(job, is_single_run=False),
         *_describe_inferred_partition(job),
         describe_devices(job.simulation),
         get_scoring_settings(job.simulation).describe(),
     )
-    _record_table_warnings(job)
     for line in filter(NOTICES.is_new, lines):
         print(escape_control_characters(line), flush=True)
 
 
-def _record_table_warnings(job: Job) -> None:
-    """Add the warnings about the preprocessing of tabular data to the run's stored warnings."""
+def _describe_table(job: Job, is_single_run: bool) -> Iterator[str]:
+    """Yield the lines on a table's preprocessing, and store those that are warnings.
+
+    A sweep's jobs may partition the rows differently, so they show only clients that the table has.
+    """
     if job.preparation is None:
         return
     for line in job.preparation.lines():
         if line.startswith(_TABLE_WARNINGS):
             record_warning(line)
+        yield line
+    if job.overview is not None:
+        yield from job.overview.format_table(each=is_single_run or job.overview.natural)
 
 
 def _describe_inferred_partition(job: Job) -> Iterator[str]:
@@ -100,29 +101,6 @@ def _describe_inferred_partition(job: Job) -> Iterator[str]:
             f"{filled:,} of {len(job.partition):,} clients had too few examples, and were filled"
             " from the largest (partition.min_size)"
         )
-
-
-def _describe_model(choices: Mapping[str, str], model_config: Mapping[str, Any]) -> str:
-    """Return the model's display name, such as "cnn" or "pretrained torchvision resnet18".
-
-    `choices` has the chosen option of each config group, and `model_config` has the model's
-    settings.
-    """
-    name = choices["model"]
-    if name in ("timm", "torchvision"):
-        name = f"{name} {model_config.get('name')}"
-    return f"pretrained {name}" if model_config.get("pretrained") is True else name
-
-
-def _describe_tabular_dataset(job: Job, is_single_run: bool = True) -> tuple[str, ...]:
-    """Return the banner lines on a tabular dataset and its preprocessing; () for other data.
-
-    `is_single_run` is False in a sweep, whose jobs may partition the rows differently. Per-client
-    statistics are then shown only if the table itself defines the clients.
-    """
-    table = job.overview
-    overview = () if table is None else table.format_table(each=is_single_run or table.natural)
-    return () if job.preparation is None else (*job.preparation.lines(), *overview)
 
 
 def _describe_evaluation_token_counts(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
@@ -182,12 +160,7 @@ def _explain_high_memory_use(job: Job, choices: Mapping[str, str]) -> Iterator[s
 
 
 def format_headline(job: Job, choices: Mapping[str, str]) -> str:
-    """Return one line that says what a run trains, and on which device.
-
-    Args:
-        job: The run.
-        choices: The chosen option of each Hydra config group; for the partition, a whole phrase.
-    """
+    """Return a line on what a run trains, and where; `choices` has a phrase for each group."""
     sim = job.simulation
     split = choices["partition"]
     strategy = choices["strategy"]
@@ -209,8 +182,11 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
     if budget := find_budget(sim.goal):
         length = f"until {budget} or {length}"
     attack = get_attack(sim) if isinstance(sim, Simulation) else sim.protocol.attack
-    if attack is not None:
-        note += f"; {_describe_attack(attack, choices)}"
+    if isinstance(attack, NoAttack):
+        note += f"; all clients are honest, and metrics over clients leave out {attack.names}"
+    elif attack is not None:
+        option = choices.get("attack", "own")
+        note += f"; {type(attack).__name__ if option == 'own' else option} by {attack.names}"
     examples = format_count(int(sim.clients.held_mask.sum()), "example", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
@@ -218,17 +194,6 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
         f" {_describe_period(sim.period)}, {length}{note};"
         f" {describe_devices(sim, job.engine.plan_node_devices(sim) if job.engine else ())}"
     )
-
-
-def _describe_attack(attack: Attack, choices: Mapping[str, str]) -> str:
-    """Return "ATTACK by CLIENTS" for the start-up banner, or a note that all clients are honest.
-
-    `choices` has the chosen option of each config group, which gives the attack's name.
-    """
-    if isinstance(attack, NoAttack):
-        return f"all clients are honest, and metrics over clients leave out {attack.names}"
-    option = choices.get("attack", "own")
-    return f"{type(attack).__name__ if option == 'own' else option} by {attack.names}"
 
 
 def _describe_period(period: Period) -> str:

@@ -1,91 +1,43 @@
-"""Build the `Problem`, `Algorithm`, `Environment` and `Observation` of a configuration."""
+"""Build the `Algorithm`, `Environment` and `Observation` of a configuration."""
 
-from collections.abc import Callable
-from dataclasses import replace
-from typing import Any
+from collections.abc import Mapping
+from dataclasses import dataclass, fields, replace
+from typing import Any, ClassVar
 
 import torch
 from omegaconf import DictConfig, OmegaConf
-from torch import Tensor, nn
 
-from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation
 from fedlocal.config.components import (
-    build_extensions,
+    build_entries,
     build_metrics,
     build_personalized_model_trainer,
 )
-from fedlocal.config.errors import instantiate_group
-from fedlocal.config.file_units import add_errors_in_file_units
-from fedlocal.config.held_out_sets import to_optional_pair
-from fedlocal.config.model import import_custom_forward, read_model_options
+from fedlocal.config.errors import instantiate_group, instantiate_optional
 from fedlocal.config.overrides import flatten_unresolved
 from fedlocal.config.partitions_used import Partition
-from fedlocal.config.privacy_leaks import (
-    find_preprocessing_privacy_costs,
-    find_pretraining_privacy_costs,
-    find_splits_from_private_data,
-)
 from fedlocal.config.run_length import choose_limits
-from fedlocal.config.runtime import instantiate_clock
 from fedlocal.config.search import is_goal_metric_stated
-from fedlocal.data.clients import Clients
 from fedlocal.data.dataset import Dataset
 from fedlocal.methods.method import Method
 from fedlocal.methods.protocol import RunProtocol
-from fedlocal.objective import Loss, StepOptions
+from fedlocal.objective import StepOptions
 from fedlocal.objective.augment import NoAugment
+from fedlocal.objective.metrics import Evaluated, MeanAbsoluteError, MeanSquaredError, Metric
 from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.rounds.clock import Clock
+from fedlocal.rounds.clock.arrivals import RealClock, StoredClock
 from fedlocal.rounds.goal import choose_selection_column
 from fedlocal.rounds.privacy.base import GaussianNoise
 from fedlocal.rounds.runtime_interface import Runtime
+from fedlocal.rounds.score_columns import FILE_UNITS_SUFFIX
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 
 DTYPES = {"float32": torch.float32, "float64": torch.float64}
-
-
-def build_problem(
-    cfg: DictConfig,
-    dataset: Dataset,
-    *,
-    model: nn.Module | Callable[[int], nn.Module],
-    clients: Clients,
-    loss: Loss | None,
-    validation: tuple[Tensor, Tensor] | None,
-    public: Tensor | None,
-    client_test: Any,
-) -> Problem:
-    """Assemble the `Problem`, which says what a run learns: its model, data and loss.
-
-    Args:
-        cfg: Gives the model's training options and forward function.
-        dataset: Gives the test set, and the facts that the privacy accounting needs.
-        model: The model, or a function from a client's index to its model.
-        clients: The clients' training examples.
-        loss: The loss; None to choose it automatically.
-        validation: The validation set (x, y), if any.
-        public: Unlabeled inputs that the server and all clients may read, if any.
-        client_test: The test examples of each client, if any.
-    """
-    # A node's own test set is scored only as `client_test`, to which the site's rules apply.
-    is_test_local = bool(dataset.here) and dataset.test_client_ids is not None
-    return Problem(
-        model=model,
-        clients=clients,
-        loss=loss,
-        test=None if is_test_local else to_optional_pair(dataset.x_test, dataset.y_test),
-        options=read_model_options(cfg),
-        validation=validation,
-        public=public,
-        client_test=client_test,
-        learnt=[
-            *find_preprocessing_privacy_costs(cfg, dataset),
-            *find_pretraining_privacy_costs(cfg),
-        ],
-        set_aside=find_splits_from_private_data(dataset, str(cfg.dataset._target_)),
-        forward=import_custom_forward(cfg),
-        origin=dataset.origin,
-    )
+log = get_logger(__name__)
 
 
 def build_algorithm(
@@ -96,7 +48,7 @@ def build_algorithm(
     `protocol` holds the training settings, such as the client optimizer and upload compression,
     that the run applies for a user-defined `Method`.
     """
-    privacy = _instantiate_optional_group(cfg, "privacy")
+    privacy = instantiate_optional(cfg, "privacy")
     rounds, max_steps = choose_limits(cfg, strategy)
     if max_steps and isinstance(privacy, GaussianNoise):
         # The run counts the rounds that it takes.
@@ -104,6 +56,8 @@ def build_algorithm(
         privacy = replace(privacy, rounds=None) if is_default else privacy
     # Two masked sums must not repeat the same batches.
     has_masks = cfg.batch_order == "auto" and cfg.runtime.get("secure_aggregation")
+    augment = instantiate_group("augment", cfg.augment) or NoAugment()
+    is_strategy = isinstance(strategy, Strategy)
     return Algorithm(
         strategy=strategy,
         rounds=rounds,
@@ -112,13 +66,11 @@ def build_algorithm(
         batch_order="round" if has_masks else cfg.batch_order,
         participation=cfg.participation,
         seed=cfg.seed,
-        steps=_build_step_options(cfg),
-        mixing=_instantiate_optional_group(cfg, "mixing"),
-        sampling=_instantiate_optional_group(cfg, "sampling"),
+        steps=StepOptions(augment, cfg.precision, cfg.clip_norm, cfg.accumulate),
+        mixing=instantiate_optional(cfg, "mixing"),
+        sampling=instantiate_optional(cfg, "sampling"),
         privacy=privacy,
-        companion=build_personalized_model_trainer(cfg, strategy)
-        if isinstance(strategy, Strategy)
-        else None,
+        companion=build_personalized_model_trainer(cfg, strategy) if is_strategy else None,
         protocol=protocol,
     )
 
@@ -149,73 +101,89 @@ def fill_evaluation_defaults(
     cfg.goal.metric = column
 
 
-def build_environment(cfg: DictConfig, runtime: Runtime, has_external_engine: bool) -> Environment:
-    """Build the `Environment` of a run: its device, and its simulated clock, faults and attacks.
+def build_environment(cfg: DictConfig, runtime: Runtime, has_engine: bool) -> Environment:
+    """Build a run's device, and its simulated clock, faults and attacks.
 
-    `runtime` executes the clients' local steps. `has_external_engine` says whether an external
-    framework, such as Flower, runs the job.
+    `runtime` executes the clients' local steps, in an engine such as Flower's if it `has_engine`.
     """
+    if cfg.dtype not in DTYPES:
+        raise ValueError(f"dtype must be one of {', '.join(DTYPES)}, got {cfg.dtype!r}")
+    if cfg.spill is not None and has_engine:
+        raise ValueError(
+            f"spill={cfg.spill} offloads client states in this process to disk, but with"
+            " runtime=flower the nodes keep the states in their own files; leave spill=null"
+        )
+    clock = instantiate_group("clock", cfg.clock)
+    if cfg.runtime.get("arrivals") == "real":
+        if isinstance(clock, StoredClock):
+            raise ValueError(
+                "clock=arrivals follows a stored order; leave runtime.arrivals=real out"
+            )
+        if clock != Clock():
+            log_warning_once(
+                log, "clock has no effect, because runtime.arrivals=real measures the times"
+            )
+        clock = RealClock()
     return Environment(
         runtime=runtime,
         device=cfg.device,
-        dtype=_parse_dtype(cfg.dtype),
-        clock=instantiate_clock(cfg),
+        dtype=DTYPES[cfg.dtype],
+        clock=clock,
         faults=instantiate_group("faults", cfg.faults),
         deadline=instantiate_group("deadline", cfg.deadline),
-        spill=_validate_offload_folder(cfg.spill, has_external_engine),
+        spill=cfg.spill,
         guard=instantiate_group("guard", cfg.guard),
-        attack=_instantiate_optional_group(cfg, "attack"),
-        availability=_instantiate_optional_group(cfg, "availability"),
-        extensions=build_extensions(cfg),
+        attack=instantiate_optional(cfg, "attack"),
+        availability=instantiate_optional(cfg, "availability"),
+        extensions=[*build_entries(cfg, "extensions").values()],
     )
 
 
-def build_monitoring_settings(
+def build_observation(
     cfg: DictConfig, dataset: Dataset, checkpoint: Checkpointing, scoring: Scoring
 ) -> Observation:
-    """Build the `Observation`: what a run measures and saves, and its stopping goal.
-
-    The evaluation schedule, diagnostics, goal and metrics come from `cfg`, and the scale of a
-    table's target from `dataset`.
-    """
+    """Build what a run measures and saves, and its goal."""
     return Observation(
         evaluate=instantiate_group("evaluate", cfg.evaluate),
         diagnostics=cfg.diagnostics,
         goal=instantiate_group("goal", cfg.goal),
-        metrics=add_errors_in_file_units(build_metrics(cfg), dataset),
+        metrics=_add_errors_in_file_units(build_metrics(cfg), dataset),
         checkpoint=checkpoint,
         scoring=scoring,
     )
 
 
-def _instantiate_optional_group(cfg: DictConfig, group: str) -> Any:
-    """Instantiate a config group; return None if no option is chosen."""
-    return instantiate_group(group, cfg.get(group), _convert_="all")
+def build_scoring(cfg: DictConfig) -> Scoring:
+    """Build the settings of the optional keys `scoring.*`; raise ValueError for an invalid one."""
+    given = cfg.get("scoring") or {}
+    if not isinstance(given, Mapping):
+        raise ValueError(f"scoring must have keys, as in scoring.task=binary; got {given!r}")
+    known = [field.name for field in fields(Scoring)]
+    for key in (key for key in given if key not in known):
+        log.warning("nothing reads the key scoring.%s%s", key, did_you_mean(str(key), known))
+    return Scoring(**{key: given.get(key) for key in known})
 
 
-def _build_step_options(cfg: DictConfig) -> StepOptions:
-    """Build the local steps' augmentation, precision, gradient clipping and accumulation."""
-    augment = instantiate_group("augment", cfg.augment) or NoAugment()
-    return StepOptions(augment, cfg.precision, cfg.clip_norm, cfg.accumulate)
+@dataclass(frozen=True)
+class _ScaledError(Metric):
+    """An error metric times a constant factor."""
+
+    higher_is_better: ClassVar[bool] = False
+    error: Metric
+    factor: float
+
+    def of(self, evaluated: Evaluated) -> float:
+        return self.error.of(evaluated) * self.factor
 
 
-def _validate_offload_folder(folder: str | None, runs_on_flower: bool) -> str | None:
-    """Check and return `folder`, where client states are offloaded to disk; None disables this.
+def _add_errors_in_file_units(metrics: dict[str, Any], dataset: Dataset) -> dict[str, Any]:
+    """Return the metrics, with NAME_file_units for each MAE or MSE of a standardized target.
 
-    Raises:
-        ValueError: A folder is given although Flower runs the job (`runs_on_flower`). Flower's
-            nodes store their states themselves.
+    A subclass gets none, since its unit is unknown. A user's metric of such a name is kept.
     """
-    if folder is not None and runs_on_flower:
-        raise ValueError(
-            f"spill={folder} offloads client states in this process to disk, but with"
-            " runtime=flower the nodes keep the states in their own files; leave spill=null"
-        )
-    return folder
-
-
-def _parse_dtype(name: str) -> torch.dtype:
-    """Return the torch dtype of this name; raise ValueError if it is not supported."""
-    if name not in DTYPES:
-        raise ValueError(f"dtype must be one of {', '.join(DTYPES)}, got {name!r}")
-    return DTYPES[name]
+    scale = 1.0 if dataset.preparation is None else dataset.preparation.target.scale
+    factors = {} if scale == 1 else {MeanAbsoluteError: scale, MeanSquaredError: scale * scale}
+    for name, metric in [*metrics.items()]:
+        if (factor := factors.get(type(metric))) is not None:
+            metrics.setdefault(name + FILE_UNITS_SUFFIX, _ScaledError(metric, factor))
+    return metrics

@@ -5,6 +5,7 @@ raise a TypeError that does not name the key.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import is_dataclass
 from inspect import Parameter
 from pathlib import Path
@@ -178,30 +179,20 @@ def can_take_parameter(group_key: str, group: DictConfig, key: str) -> bool:
 
 def _read_parameter_types(target: Any) -> dict[str, Any]:
     """Return the type hint of each parameter; `**kwargs` maps to `Parameter.VAR_KEYWORD`."""
-    hints = _read_type_hints(target)
-    return {
-        key: parameter.kind if parameter.kind == Parameter.VAR_KEYWORD else hints.get(key, Any)
-        for key, parameter in _read_parameters(target).items()
-    }
-
-
-def _read_type_hints(target: Any) -> dict[str, Any]:
-    """Return the type hints of a function or constructor; {} if they cannot be resolved."""
-    annotated = target.__init__ if isinstance(target, type) and not is_dataclass(target) else target
     try:
-        return get_type_hints(annotated)
-    except NameError, TypeError:
-        # User code whose annotations only a type checker can resolve.
-        return {}
-
-
-def _read_parameters(target: Any) -> Mapping[str, Parameter]:
-    """Return the parameters of a callable; only `**kwargs` if it has no signature."""
-    try:
-        return read_signature(target).parameters
+        parameters = read_signature(target).parameters
     except ValueError:
         # Some C functions have no signature; their arguments are passed on unchecked.
-        return {"keywords": Parameter("keywords", Parameter.VAR_KEYWORD)}
+        return {"keywords": Parameter.VAR_KEYWORD}
+    hints = {}
+    # Only a type checker may be able to resolve the annotations of user code.
+    with suppress(NameError, TypeError):
+        is_plain_class = isinstance(target, type) and not is_dataclass(target)
+        hints = get_type_hints(target.__init__ if is_plain_class else target)
+    return {
+        key: parameter.kind if parameter.kind == Parameter.VAR_KEYWORD else hints.get(key, Any)
+        for key, parameter in parameters.items()
+    }
 
 
 def _check_type(key: str, value: Any, hint: Any) -> None:
@@ -246,7 +237,7 @@ def _matches_type_hint(value: Any, hint: Any) -> bool:
         return True
     if isinstance(value, Mapping):
         # A nested component is checked on its own.
-        return "_target_" in value or any(map(_is_mapping_type, kinds))
+        return "_target_" in value or any((get_origin(x) or x) in (dict, Mapping) for x in kinds)
     if isinstance(value, Sequence) and not isinstance(value, str):
         items = [_get_item_type(kind) for kind in kinds if _get_item_type(kind)]
         return any(all(_matches_type_hint(one, item) for one in value) for item in items)
@@ -261,10 +252,6 @@ def _list_allowed_types(hint: Any) -> tuple[Any, ...]:
     if get_origin(hint) in (Union, UnionType):
         return tuple(kind for member in get_args(hint) for kind in _list_allowed_types(member))
     return (hint,)
-
-
-def _is_mapping_type(kind: Any) -> bool:
-    return (get_origin(kind) or kind) in (dict, Mapping)
 
 
 def _get_item_type(type_hint: Any) -> Any:

@@ -1,39 +1,28 @@
-"""Explain the usual mistakes in an experiment file, with the lines that Hydra expects."""
+"""Find keys that nothing reads, and explain the usual mistakes in a user's config files."""
 
 import re
 from collections.abc import Collection
 from typing import Any
 
+from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
 
+from fedlocal.config.errors import CHOICE_LINES, HEADER_ADVICE, suggest_key
 from fedlocal.config.known_keys import read_top_level_names
+from fedlocal.config.option_files import list_installed_files
 from fedlocal.config.overrides import format_override_value
+from fedlocal.config.protocol import PUBLISHED_RECORD_KEY
+from fedlocal.utils.run_warnings import get_logger
 
-HEADER_ADVICE = 'an experiment file must begin with the line "# @package _global_"'
 _SECTIONS = ("evaluate", "goal", "checkpoint")
 # A run cannot do without these.
 _NEEDED = (
     "uplink", "downlink", "model", "partition", "dataset", "strategy", "clock", "runtime",
     "evaluate", "goal",
 )  # fmt: skip
-_CHOICE_LINES = 'write the lines "defaults:" and "  - override /{}: {}"'
-# Parts of Hydra's messages, and the advice for each.
-_ADVICE = {
-    r"Could not override '\w+@experiment\.": HEADER_ADVICE,
-    r"': Could not (find|override) 'experiment/\w+[/@]|defaults must be a list": (
-        f"to choose an option, {_CHOICE_LINES.format('GROUP', 'OPTION')}"
-    ),
-    "Unsupported item value in defaults : bool": 'write an option such as off in quotes: "off"',
-    r"(?s)In 'experiment/.*Cannot merge DictConfig with ListConfig": (
-        'to sweep over options, write a line such as "strategy: fedavg,vrl_sgd" under "hydra:",'
-        ' "sweeper:" and "params:"'
-    ),
-}
-
-
-def find_file_advice(message: str) -> str:
-    """Return the advice for an error message of Hydra about a file; "" if there is none."""
-    return next((advice for part, advice in _ADVICE.items() if re.search(part, message)), "")
+# Keys that conf/config.yaml does not list.
+_UNLISTED_KEYS = ("extensions", "scoring", PUBLISHED_RECORD_KEY)
+log = get_logger(__name__)
 
 
 def check_group_values(cfg: DictConfig) -> None:
@@ -47,7 +36,7 @@ def check_group_values(cfg: DictConfig) -> None:
             continue
         if value is not None and group not in _SECTIONS:
             option = "'off'" if value is False else format_override_value(_to_plain(value))
-            lines = _CHOICE_LINES.format(group, option)
+            lines = CHOICE_LINES.format(group, option)
             raise ValueError(f'"{group}: {option}" in a file chooses no option; {lines}')
         if group in _NEEDED:
             raise ValueError(
@@ -59,7 +48,7 @@ def explain_unread_key(cfg: DictConfig, key: str) -> str:
     """Return why a top-level key from a file has no effect, if it is dotted or has "="; or ""."""
     if "=" in key:
         return f'"{key}" in a file has no effect; write each setting as "KEY: VALUE"'
-    if key.partition(".")[0] not in (*_list_groups(), "per_strategy", "hydra") or "." not in key:
+    if "." not in key or not (_is_section(key.partition(".")[0]) or key.startswith("hydra.")):
         return ""
     value = format_override_value(_to_plain(cfg)[key])
     lines = [f"{'  ' * depth}{name}:" for depth, name in enumerate(key.split("."))]
@@ -70,21 +59,52 @@ def explain_unread_key(cfg: DictConfig, key: str) -> str:
 def check_dotted_keys(cfg: DictConfig, accepted: Collection[str]) -> None:
     """Raise ValueError if a file's dotted key, such as `partition.alpha`, would be ignored.
 
-    Args:
-        cfg: The configuration of a run.
-        accepted: The keys that the command line sets too, or with which the run has begun.
+    The `accepted` keys are those that the command sets too, or with which the run has begun.
     """
     for key, value in _to_plain(cfg).items():
         group, _, name = str(key).partition(".")
-        if not name or key in accepted or group not in (*_list_groups(), "per_strategy"):
+        if not name or key in accepted or not _is_section(group):
             continue
         if OmegaConf.select(cfg, key, throw_on_resolution_failure=False) != value:
             raise ValueError(explain_unread_key(cfg, key))
 
 
-def _list_groups() -> tuple[str, ...]:
-    return (*read_top_level_names()[1], *_SECTIONS, "callbacks")
-
-
 def _to_plain(value: Any) -> Any:
     return OmegaConf.to_container(value) if OmegaConf.is_config(value) else value
+
+
+def check_top_level_keys(cfg: DictConfig) -> None:
+    """Warn of the top-level keys that nothing reads; a user may add one just to tag a run.
+
+    Raises:
+        ValueError: A config group has settings, such as `rate.lr`, but no chosen option.
+    """
+    keys, groups = read_top_level_names()
+    # The names of Hydra's folders may refer to a key.
+    text = str(cfg) + str(HydraConfig.instance().cfg)
+    for key in (key for key in map(str, cfg) if key not in _UNLISTED_KEYS):
+        value = None if OmegaConf.is_interpolation(cfg, key) else cfg.get(key)
+        if problem := explain_unread_key(cfg, key):
+            log.warning("%s", problem)
+        elif key not in (*keys, *groups) and not re.search(rf"\$\{{{re.escape(key)}(?!\w)", text):
+            near = suggest_key(cfg, "", key, [*keys, *groups])
+            log.warning("nothing reads the key %s%s", key, near)
+        elif key in groups and key != "metrics" and isinstance(value, DictConfig):
+            if "_target_" not in value.keys():
+                raise ValueError(_explain_missing_option(key, value))
+
+
+def _explain_missing_option(group: str, settings: DictConfig) -> str:
+    """Return the message for settings without an option, as when `~rate` removes a recipe's."""
+    given = "".join(f"{group}.{key} is set, but " for key in [*settings][:1])
+    if group == "experiment":
+        return f"{given}nothing reads it; {HEADER_ADVICE}"
+    line = f"{given}no option of {group} is chosen; choose one with {group}=..."
+    for neutral in ("none", "constant", "identity"):
+        if f"{group}/{neutral}" in list_installed_files():
+            return f"{line}; to turn off a recipe's {group}, write {group}={neutral}, not ~{group}"
+    return line
+
+
+def _is_section(name: str) -> bool:
+    return name in (*read_top_level_names()[1], *_SECTIONS, "callbacks", "per_strategy")

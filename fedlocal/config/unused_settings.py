@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.known_keys import is_builtin_target
-from fedlocal.utils.flat_config import flatten
+from fedlocal.config.overrides import flatten_unresolved
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.spelling import AMERICAN_SPELLINGS
 
@@ -66,11 +66,16 @@ def find_unused_lr_and_step_settings(cfg: DictConfig) -> dict[str, str]:
     Returns:
         For each such key, the key that takes effect instead; "" if there is none.
     """
-    plain: Any = OmegaConf.to_container(cfg, resolve=False)
-    raw = flatten({key: value for key, value in plain.items() if key != "hydra"})
-    unread_keys = {*INDIRECT_TOP_LEVEL_KEYS, *_find_superseded_settings(plain)}
-    if plain.get("stop_at_steps"):
+    raw = flatten_unresolved(cfg)
+    groups = {key.partition(".")[0] for key in raw if "." in key or raw[key]}
+    has_epochs = raw.get("strategy.epochs") is not None
+    unread_keys = {*INDIRECT_TOP_LEVEL_KEYS}
+    if raw.get("stop_at_steps"):
         unread_keys.discard("steps")
+    if "rate" in groups:
+        unread_keys.add("strategy.lr")
+    if "period" in groups or (has_epochs and is_builtin_target(raw.get("strategy._target_"))):
+        unread_keys.add("strategy.period")
     texts = [
         str(raw[key])
         for key in raw
@@ -79,11 +84,7 @@ def find_unused_lr_and_step_settings(cfg: DictConfig) -> dict[str, str]:
     while texts:
         text = texts.pop()
         names = re.findall(r"[\w.]+", text) if "${" in text else []
-        read = {
-            key
-            for key in unread_keys
-            if any(_may_interpolation_read_key(name, key) for name in names)
-        }
+        read = {key for key in unread_keys if any(_may_read(name, key) for name in names)}
         unread_keys -= read
         texts += [str(raw[key]) for key in read if key in raw]
     effective_keys = {key for key, value in raw.items() if value is not None} - unread_keys
@@ -94,34 +95,14 @@ def find_unused_lr_and_step_settings(cfg: DictConfig) -> dict[str, str]:
     }
 
 
-def _find_superseded_settings(config: Mapping[str, Any]) -> set[str]:
-    """Return which of the keys "strategy.lr" and "strategy.period" other settings overrule.
+def _may_read(reference: str, key: str) -> bool:
+    """Return whether `${reference}` may read the dotted `key` or a parent of it.
 
-    A learning rate schedule overrules the first. The second, the local steps per round, is
-    overruled by a schedule `period=` or by `strategy.epochs`.
+    >>> [_may_read(one, "lr") for one in ("lr", "strategy.lr", "..lr")]
+    [True, False, True]
     """
-    strategy = config.get("strategy") or {}
-    is_builtin = is_builtin_target(strategy.get("_target_"))
-    epochs = is_builtin and strategy.get("epochs") is not None
-    replacements = {
-        "strategy.lr": config.get("rate"),
-        "strategy.period": config.get("period") or epochs,
-    }
-    return {key for key, other in replacements.items() if other}
-
-
-def _may_interpolation_read_key(interpolation: str, key: str) -> bool:
-    """Return whether the interpolation `${name}` may read the dotted `key` or a parent of it.
-
-    >>> _may_interpolation_read_key("strategy.lr", "strategy.lr")
-    True
-    >>> _may_interpolation_read_key("strategy.lr", "lr")
-    False
-    >>> _may_interpolation_read_key("..lr", "lr")
-    True
-    """
-    relative = interpolation.startswith(".") and f".{key}".endswith(f".{interpolation.lstrip('.')}")
-    return key == interpolation or key.startswith(f"{interpolation}.") or relative
+    relative = reference.startswith(".") and f".{key}".endswith(f".{reference.lstrip('.')}")
+    return key == reference or key.startswith(f"{reference}.") or relative
 
 
 def warn_of_unread_settings(
@@ -191,22 +172,14 @@ def find_effective_settings(cfg: DictConfig) -> dict[str, Any]:
         for key, other in find_unused_lr_and_step_settings(cfg).items()
         if key in INDIRECT_TOP_LEVEL_KEYS
     }
-    # The number of processes that read streamed data changes no result.
-    is_streamed = OmegaConf.select(cfg, "dataset.stream") is True
-    return (
-        effective | {"dataset.workers": None}
-        if is_streamed and _is_workers_key_builtin(cfg)
-        else effective
-    )
+    if OmegaConf.select(cfg, "dataset.stream") is True:
+        # It imports torch, which `--help` must not wait for.
+        from fedlocal.config.type_checks import can_take_parameter
 
-
-def _is_workers_key_builtin(cfg: DictConfig) -> bool:
-    """Return whether fedlocal, rather than a user's loader, interprets `dataset.workers`."""
-    # Import late: `type_checks` imports torch, which `--help` must not wait for.
-    from fedlocal.config.type_checks import can_take_parameter
-
-    is_builtin = is_builtin_target(cfg.dataset._target_)
-    return is_builtin or not can_take_parameter("dataset", cfg.dataset, "workers")
+        is_builtin = is_builtin_target(cfg.dataset._target_)
+        if is_builtin or not can_take_parameter("dataset", cfg.dataset, "workers"):
+            effective["dataset.workers"] = None
+    return effective
 
 
 def fill_step_counts(effective_settings: Mapping[str, Any], sim: AnySimulation) -> dict[str, Any]:

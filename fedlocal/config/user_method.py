@@ -1,14 +1,14 @@
 """Construct the `fedlocal.Method` of a configuration, and the protocol that it follows."""
 
 import re
-from copy import deepcopy
 from inspect import Parameter
 from typing import Any
 
-from omegaconf import DictConfig, open_dict
+from omegaconf import DictConfig
 
 from fedlocal.config.client_optimizer import is_sgd_or_adam_configured
-from fedlocal.config.errors import instantiate_group
+from fedlocal.config.errors import instantiate_group, instantiate_optional
+from fedlocal.config.overrides import omit_keys
 from fedlocal.config.rates import build_lr_schedule
 from fedlocal.config.run_length import fit_run_length
 from fedlocal.config.target_lookup import locate_target
@@ -33,7 +33,7 @@ def check_method_takes_lr_and_period(cfg: DictConfig) -> None:
     The command line always passes both: the learning rate, and the local steps per round (`H`).
     """
     is_given = cfg.get("strategy") is not None and "_target_" in cfg.strategy
-    if not is_given or not is_method_class(cls := _locate_strategy(cfg)):
+    if not is_given or not is_method_class(cls := locate_target("strategy", cfg.strategy._target_)):
         return
     parameters = read_signature(cls).parameters
     takes_any = any(one.kind == Parameter.VAR_KEYWORD for one in parameters.values())
@@ -54,10 +54,11 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
     Raises:
         ValueError: A setting is invalid.
     """
-    if not is_method_class(_locate_strategy(cfg)):
+    if not is_method_class(locate_target("strategy", cfg.strategy._target_)):
         return None
-    period = instantiate_group("period", cfg.get("period"), _convert_="all")
-    length = _round_length_to_kwargs(period)
+    period = instantiate_optional(cfg, "period")
+    argument = {ConstantPeriod: "period", Epochs: "epochs"}.get(type(period))
+    length = {argument: getattr(period, argument)} if argument else {}
     try:
         method, settings = _construct_method(cfg.strategy, length)
     except TypeError as error:
@@ -93,35 +94,23 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
     )
 
 
-def _construct_method(
-    strategy_config: DictConfig, round_length_kwargs: dict[str, Any]
-) -> tuple[Method, dict[str, Any]]:
-    """Instantiate the user's `Method`, retrying without standard settings that it rejects.
+def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method, dict[str, Any]]:
+    """Return the user's `Method` for a `length` of rounds, and the settings that it has rejected.
 
-    These are `momentum`, `nesterov`, `weight_decay` and `weights`. Retrying is needed because the
-    signature does not show which of them a constructor with `**settings` accepts.
-
-    Args:
-        strategy_config: The node `cfg.strategy`.
-        round_length_kwargs: The keyword argument for the length of a round, `period` (steps) or
-            `epochs`; or {}.
-
-    Returns:
-        The method, and the rejected settings, such as `momentum`, which the run applies instead.
+    The run applies these, such as `momentum`. Only a call shows which of them a constructor with
+    `**settings` accepts.
     """
-    # The copy keeps its parent: a setting may refer to the rest of the configuration.
-    strategy_config = deepcopy(strategy_config)
     rejected = dict[str, Any]()
     while True:
-        create = instantiate_group("strategy", strategy_config, _convert_="all", _partial_=True)
+        settings = omit_keys(group, rejected)
+        create = instantiate_group("strategy", settings, _convert_="all", _partial_=True)
         try:
-            return create(**round_length_kwargs), rejected
+            return create(**length), rejected
         except TypeError as error:
             match = re.search(r"unexpected keyword argument '(\w+)'", str(error))
-            if match is None or match[1] not in {*strategy_config} & {*SHARED_METHOD_KEYS}:
+            if match is None or match[1] not in {*settings} & {*SHARED_METHOD_KEYS}:
                 raise
-            with open_dict(strategy_config):
-                rejected[match[1]] = strategy_config.pop(match[1])
+            rejected[match[1]] = group[match[1]]
 
 
 def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
@@ -133,11 +122,7 @@ def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
     Raises:
         ValueError: A setting is given in both places, or momentum is given for another optimizer.
     """
-    choice = (
-        instantiate_group("inner", cfg.inner, _convert_="all")
-        if is_sgd_or_adam_configured(cfg)
-        else None
-    )
+    choice = instantiate_optional(cfg, "inner") if is_sgd_or_adam_configured(cfg) else None
     if choice is None or choice.func is sgd:
         sgd_settings = choice.keywords if choice else {}
         for key in (key for key in sgd_settings if settings.get(key)):
@@ -168,18 +153,3 @@ def _warn_of_overridden_defaults(method: Method) -> None:
                 f" {key}={command_default}; give {key}={class_default} to use the former",
                 stacklevel=2,
             )
-
-
-def _locate_strategy(cfg: DictConfig) -> Any:
-    """Import and return the function or class that `strategy._target_` names."""
-    return locate_target("strategy", cfg.strategy._target_)
-
-
-def _round_length_to_kwargs(period: Any) -> dict[str, Any]:
-    """Convert a round length to a `Method` keyword argument, {"period": steps} or {"epochs": n}.
-
-    Returns {} for None, and for any other schedule of local steps.
-    """
-    if type(period) is ConstantPeriod:
-        return {"period": period.period}
-    return {"epochs": period.epochs} if type(period) is Epochs else {}

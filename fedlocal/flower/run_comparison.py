@@ -23,8 +23,11 @@ from fedlocal.runs.checkpoints.fingerprint import (
     digest_array_contents,
     digest_data_and_partition,
 )
-from fedlocal.runs.record.description import digest_values
-from fedlocal.runs.record.settings import collect_initial_model_parts, get_local_training_settings
+from fedlocal.runs.record.description import (
+    collect_initial_model_parts,
+    digest_values,
+    get_local_training_settings,
+)
 from fedlocal.utils.version import __version__
 
 # Record of the handshake with the server's parts, and of a node with two digests that agree.

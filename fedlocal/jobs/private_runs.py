@@ -7,9 +7,7 @@ from pathlib import Path
 
 from fedlocal.config.job import Job
 from fedlocal.config.overrides import override_key
-from fedlocal.jobs.provenance import (
-    Origin,
-)
+from fedlocal.jobs.provenance import Origin
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.migrations import read_stored
 from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, apply_privacy_restarts

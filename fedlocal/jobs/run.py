@@ -11,16 +11,17 @@ from typing import Any
 from fedlocal.config.compose import ComposedConfig
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
-from fedlocal.config.privacy_leaks import write_public_draft
 from fedlocal.config.run_banner import print_run_banner, print_sweep_banner
 from fedlocal.config.unused_settings import fill_step_counts
 from fedlocal.data.lazy.prefetch import prefetch_worker_scope
-from fedlocal.jobs.job_names import format_job_log_label
-from fedlocal.jobs.provenance import Origin, create_origin, save_origin
+from fedlocal.jobs.job_names import (
+    describe_job_for_trackers,
+    format_config_label,
+    format_job_log_label,
+)
+from fedlocal.jobs.provenance import create_origin
 from fedlocal.jobs.resume import start_or_resume_job
-from fedlocal.jobs.run_files import write_data_description, write_run_results
-from fedlocal.jobs.split_record import record_and_compare_user_data
-from fedlocal.jobs.tracker_labels import describe_job_for_trackers, format_config_label
+from fedlocal.jobs.run_files import write_initial_files, write_run_results
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.migrations.rules import SPLIT_RULE
@@ -36,7 +37,6 @@ from fedlocal.runs.rank_start import (
     forward_setup_errors_to_ranks,
     receive_run_start,
 )
-from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence_reason, refuse_other_files
 from fedlocal.runs.scoring_record import attach_scoring_record, update_scoring_record
@@ -47,23 +47,19 @@ from fedlocal.tracking import Tracking
 from fedlocal.tracking.disclosure import restrict_config
 from fedlocal.tracking.tracker import shorten_name
 from fedlocal.utils.atomic import remove_interrupted_writes
-from fedlocal.utils.busy_files import delete_file, delete_folder
+from fedlocal.utils.busy_files import delete_folder
 from fedlocal.utils.determinism import use_cudnn_determinism
 from fedlocal.utils.deviations import accept
-from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.interrupt import WARNING_SECONDS, Interrupted, defer_signals
 from fedlocal.utils.rank_error import RankError
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_layout import (
     CHECKPOINT,
-    CHECKSUMS,
-    ERROR,
     METRICS_CSV,
     ORIGIN,
     PUBLIC_TEMPLATE,
     RUN_FILES,
-    SUMMARY,
     UPDATE_PREFIX,
 )
 from fedlocal.utils.systems import quote_argument
@@ -188,7 +184,7 @@ def _run_locked_job(
             print(f"resuming after round {len(run.progress.history)}")
     else:
         print_sweep_banner(job)
-    _write_initial_files(job, origin, record, folder, is_single_run=is_single_run)
+    write_initial_files(job, origin, record, folder, is_single_run)
     scoring = update_scoring_record(
         folder, get_scoring_settings(job.simulation), len(run.progress.history)
     )
@@ -222,31 +218,6 @@ def _run_locked_job(
         # The signal arrived after the last round; the sweep must still end.
         raise Interrupted("after its last round", folder, pending_signals[0])
     return run.progress.history
-
-
-def _write_initial_files(
-    job: Job, origin: Origin, record: RunRecord, folder: Path, is_single_run: bool
-) -> None:
-    """Write a run's provenance and data description to its folder before training starts.
-
-    An earlier summary, checksum file and error report are removed, so that an extended run does not
-    look finished. `is_single_run` is False for a job of a sweep.
-    """
-    # A run that is extended must not look finished.
-    for name in (SUMMARY, CHECKSUMS, ERROR):
-        delete_file(folder / name)
-    record_and_compare_user_data(job, origin.config.get("dataset", {}), folder, is_single_run)
-    save_origin(folder, origin)
-    save_record(folder, record)
-    write_data_description(job, folder)
-    if job.public_template:
-        write_public_draft(folder, job.public_template)
-        if is_single_run:
-            print(
-                f"{escape_control_characters(str(folder / PUBLIC_TEMPLATE))} lists the columns:"
-                " fill in what is publicly known about them, and pass the file as"
-                " dataset.preparation"
-            )
 
 
 def check_torchrun_runtime(job: Job) -> None:

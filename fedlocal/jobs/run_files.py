@@ -9,15 +9,18 @@ import numpy as np
 
 from fedlocal.config.job import Job
 from fedlocal.config.partitions_used import digest, save_npz
+from fedlocal.config.privacy_leaks import describe_public_draft, write_public_draft
 from fedlocal.config.protocol import complete_paper_comparison
 from fedlocal.data.folds import Fold, Site
-from fedlocal.jobs.provenance import Origin
+from fedlocal.jobs.provenance import Origin, save_origin
+from fedlocal.jobs.split_record import record_and_compare_user_data
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.migrations import FORMAT
 from fedlocal.report.figures.curves import draw_training_curves
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.client_names import write_client_names
 from fedlocal.runs.results.coefficients import fit_coefficient_table
 from fedlocal.runs.results.devices import get_node_devices
@@ -36,15 +39,19 @@ from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.run_layout import (
+    CHECKSUMS,
     CLIENT_TEST,
     COEFFICIENTS,
     CURVES,
+    ERROR,
     IMAGE_FORMAT,
     PARTITION,
     PREDICTIONS,
     PREPARATION,
+    SUMMARY,
     TABLE_1,
     VOCABULARY,
 )
@@ -57,21 +64,32 @@ log = get_logger(__name__)
 DATA_DIGEST_KEY = "data_sha256"
 
 
-def write_data_description(job: Job, folder: Path) -> None:
-    """Write a run's partition, client names and any preprocessing and data overview to `folder`."""
+def write_initial_files(
+    job: Job, origin: Origin, record: RunRecord, folder: Path, is_single_run: bool
+) -> None:
+    """Write a run's provenance, partition, client names, preprocessing and overview of its data."""
+    sim = job.simulation
+    # A run that is extended must not look finished.
+    for name in (SUMMARY, CHECKSUMS, ERROR):
+        delete_file(folder / name)
+    record_and_compare_user_data(job, origin.config.get("dataset", {}), folder, is_single_run)
+    save_origin(folder, origin)
+    save_record(folder, record)
     write_atomically(folder / PARTITION, lambda path: save_npz(path, job.partition, job.labels))
     # Nodes with local data do not report which examples they hold out.
-    if job.simulation.client_test is not None and job.simulation.clients.here is None:
-        write_atomically(folder / CLIENT_TEST, job.simulation.client_test.save)
-    write_client_names(folder, job.simulation.clients.names)
-    if job.preparation is not None:
-        write_atomically(folder / PREPARATION, job.preparation.to_json())
-    if job.vocabulary is not None:
-        write_atomically(folder / VOCABULARY, job.vocabulary.to_json())
-    if job.images is not None:
-        write_atomically(folder / IMAGE_FORMAT, job.images.to_json())
-    if job.overview is not None and job.simulation.account is None:
+    if sim.client_test is not None and sim.clients.here is None:
+        write_atomically(folder / CLIENT_TEST, sim.client_test.save)
+    write_client_names(folder, sim.clients.names)
+    parts = {PREPARATION: job.preparation, VOCABULARY: job.vocabulary, IMAGE_FORMAT: job.images}
+    for name, part in parts.items():
+        if part is not None:
+            write_atomically(folder / name, part.to_json())
+    if job.overview is not None and sim.account is None:
         write_atomically(folder / TABLE_1, job.overview.to_csv())
+    if job.public_template:
+        path = write_public_draft(folder, job.public_template)
+        if is_single_run:
+            print(escape_control_characters(describe_public_draft(path)))
 
 
 def write_run_results(
@@ -150,15 +168,11 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
     if isinstance(job.test_part, Site):
         summary["held_out"] = str(job.test_part.client)
     if isinstance(job.test_part, Fold):
-        summary["cross_validation"] = _describe_fold(job.test_part, sim)
+        sizes = {"train": len(sim.clients.held), "test": _count_test_examples(sim)}
+        summary["cross_validation"] = {"fold": job.test_part.fold} | sizes
     # A `fedlocal.Method` may log a custom metric as `exchanged_bytes`.
     summary |= {key: value for key, value in site_summary.items() if key not in result.history[-1]}
     return summary
-
-
-def _describe_fold(fold: Fold, sim: AnySimulation) -> dict[str, int]:
-    """Return the fold's index and its numbers of training and test examples."""
-    return {"fold": fold.fold, "train": len(sim.clients.held), "test": _count_test_examples(sim)}
 
 
 def _count_test_examples(sim: AnySimulation) -> int:

@@ -221,8 +221,8 @@ def load_stored_settings(job: ComposedConfig, folder: Path) -> list[str] | None:
         record_changes_from_paper(cfg, {key: lines[key] for key in news})
     has_split = has_rounds(folder) or uses_differential_privacy(cfg)
     if SPLIT_RULE in run.origin.superseded_rules and has_split:
-        # It imports NumPy, which help and completion do not need.
-        from fedlocal.config.stored_partition import add_stored_partition
+        # It imports torch, which help and completion do not need.
+        from fedlocal.config.partition import add_stored_partition
 
         add_stored_partition(cfg, folder)
     return [*lines.values()]

@@ -66,6 +66,7 @@ HYDRA = (
     "fedlocal/config/option_files.py",
     "fedlocal/config/overrides.py",
     "fedlocal/config/search.py",
+    "fedlocal/config/typed_files.py",
     "fedlocal/flower/deploy/allow/literals.py",
     "fedlocal/report/sweep.py",
 )

@@ -8,8 +8,8 @@ import pandas as pd
 import pytest
 
 from fedlocal.config.compose import compose
+from fedlocal.jobs.job_names import format_config_label
 from fedlocal.jobs.provenance import load_origin
-from fedlocal.jobs.tracker_labels import format_config_label
 from fedlocal.report.command import main as report
 from fedlocal.utils.folder_lock import lock_folder
 

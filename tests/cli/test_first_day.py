@@ -14,7 +14,7 @@ from fedlocal.config.compose import (
     build_config_for_trackers,
     build_run_metadata,
     compose,
-    format_run_name,
+    compose_overrides,
 )
 from fedlocal.slots import Compressor, Field
 from fedlocal.slots.strategy import Strategy
@@ -142,8 +142,8 @@ def test_the_main_job_says_what_it_trains(cli):
 @pytest.mark.extended
 def test_what_a_run_is_called():
     given = ["strategy=vrl_sgd", "tracking=wandb", "+tracking.mode=offline", "lr=0.1"]
-    assert format_run_name(given) == "strategy=vrl_sgd,lr=0.1"
-    assert format_run_name(given[1:3]) == "fedlocal"
+    for overrides, name in (given, "strategy=vrl_sgd,lr=0.1"), (given[1:3], "fedlocal"):
+        assert build_run_metadata(compose_overrides(overrides))["name"] == name
 
 
 @pytest.mark.extended

@@ -8,7 +8,7 @@ from importlib.metadata import Distribution
 import bibtexparser
 import pytest
 
-from fedlocal.cli.own_citation import build_fedlocal_citation
+from fedlocal.cli.cite import build_fedlocal_citation
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.extended
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.extended
 
 @pytest.fixture
 def info(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedlocal.cli.own_citation.__version__", "1.0")
+    monkeypatch.setattr("fedlocal.cli.cite.__version__", "1.0")
     folder = tmp_path / "fedlocal-1.0.dist-info"
     (folder / "extra_metadata").mkdir(parents=True)
     (folder / "METADATA").write_text("Name: fedlocal\nVersion: 0.9\n")
@@ -25,8 +25,8 @@ def info(tmp_path, monkeypatch):
 
 def fields(home, info):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fedlocal.cli.own_citation.INSTALL_ROOT", home)
-        patch.setattr("fedlocal.cli.own_citation.distribution", lambda _: Distribution.at(info))
+        patch.setattr("fedlocal.cli.cite.INSTALL_ROOT", home)
+        patch.setattr("fedlocal.cli.cite.distribution", lambda _: Distribution.at(info))
         (entry,) = bibtexparser.parse_string(build_fedlocal_citation()).entries
     return entry["note"], entry["url"] if "url" in entry else None
 

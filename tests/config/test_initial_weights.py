@@ -8,7 +8,7 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import fedlocal
-from fedlocal.config.model import load_weights
+from fedlocal.config.initial_weights import load_weights
 from tests.support.released import find_stored
 from tests.support.run_folders import digests
 

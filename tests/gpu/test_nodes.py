@@ -11,8 +11,12 @@ from torch import nn
 import strategies
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.cli.check.cases import AUTOCAST, list_all_cases
-from fedlocal.cli.check.inputs import write_language_model, write_synthetic_data_files
+from fedlocal.cli.check.cases import (
+    AUTOCAST,
+    list_all_cases,
+    write_language_model,
+    write_synthetic_data_files,
+)
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.rounds.simulation import init_run_state

@@ -16,7 +16,7 @@ import torch
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 import fedlocal
-from fedlocal.cli.check.peak_memory import track_peak_memory
+from fedlocal.cli.check.speed import track_peak_memory
 from fedlocal.config.overrides import quote_for_hydra
 from fedlocal.flower.deploy.command import main as deploy
 from fedlocal.runs import loop
@@ -42,7 +42,7 @@ GUARDED = {
     "fedlocal/flower/limits/budget.py": "fedlocal-deploy supernode is refused",
     "fedlocal/cli/processes.py": "hydra.launcher.n_jobs is refused",
     "hydra_plugins/fedlocal_sweeps.py": "hydra.launcher.n_jobs is refused",
-    "fedlocal/cli/teardown.py": "Windows loads ucrtbase",
+    "fedlocal/cli/libraries.py": "Windows loads ucrtbase",
     "fedlocal/flower/engine.py": "check_operating_system",
     "fedlocal/flower/process_groups.py": "runtime=flower is refused",
     "fedlocal/flower/client/worker.py": "no worker starts without /proc",

@@ -12,7 +12,13 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from fedlocal.cli.check.cases import DeviceTestCase, list_all_cases, list_quick_cases
+from fedlocal.cli.check.cases import (
+    DeviceTestCase,
+    list_all_cases,
+    list_quick_cases,
+    write_language_model,
+    write_synthetic_data_files,
+)
 from fedlocal.cli.check.comparison import (
     RunOutcome,
     choose_comparison_dtype,
@@ -21,7 +27,6 @@ from fedlocal.cli.check.comparison import (
     describe_error,
     is_reproducible,
 )
-from fedlocal.cli.check.inputs import write_language_model, write_synthetic_data_files
 from fedlocal.cli.check.speed import WORKLOADS, BenchmarkSize, benchmark_workload
 from fedlocal.runtime.tracing.cuda_graphs import supports_cuda_graphs
 from fedlocal.utils.device import describe_device, get_gpu_memory_budget

@@ -1,10 +1,14 @@
 """Time and peak memory of FedAvg on three models, in fedlocal and in a plain PyTorch loop."""
 
+import gc
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from statistics import median
+from threading import Event, Thread
 from typing import NamedTuple
 
+import psutil
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -12,7 +16,6 @@ from torch.nn import functional as F
 from fedlocal import models
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.cli.check.peak_memory import track_peak_memory
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
@@ -20,6 +23,7 @@ from fedlocal.slots import Strategy
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.utils.device import read_synchronized_time
+from fedlocal.utils.memory import release_freed_memory
 
 _LEARNING_RATE = 0.01
 _VOCABULARY_SIZE = 65
@@ -29,6 +33,8 @@ _PLANNED_ROUNDS = 1000
 _Examples = tuple[Tensor, Tensor]
 # Takes a round each time it is advanced, and yields how its steps are executed.
 _Rounds = Iterator[str]
+# Seconds between two readings on devices that keep no peak.
+_INTERVAL = 0.005
 
 
 class TimedCase(NamedTuple):
@@ -168,3 +174,34 @@ def _run_pytorch_rounds(
                 mean[name].add_(tensor, alpha=1 / len(clients))
         server = mean
         yield "plain loop"
+
+
+@contextmanager
+def track_peak_memory(device: torch.device) -> Iterator[Callable[[], int]]:
+    """Track a device's memory; yield a function that returns its peak growth so far, in bytes.
+
+    On CUDA these are the bytes of tensors. On a CPU the resident size of the process is sampled.
+    """
+    gc.collect()
+    module = torch.get_device_module(device)
+    if hasattr(module, "max_memory_allocated"):
+        module.reset_peak_memory_stats(device)
+        before = module.memory_allocated(device)
+        yield lambda: module.max_memory_allocated(device) - before
+        return
+    release_freed_memory()
+    process = psutil.Process()
+    ended = Event()
+    read = getattr(module, "current_allocated_memory", lambda: process.memory_info().rss)
+    before = peak = read()
+
+    def sample() -> None:
+        nonlocal peak
+        while not ended.wait(_INTERVAL):
+            peak = max(peak, read())
+
+    Thread(target=sample, daemon=True).start()
+    try:
+        yield lambda: peak - before
+    finally:
+        ended.set()

@@ -6,13 +6,19 @@ only its definitions count, with the variables that they read.
 
 import re
 import sys
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
-from fedlocal.runs.record.mentions import find_mentioned_names, list_wrapped_definitions
+from fedlocal.runs.record.mentions import (
+    find_mentioned_names,
+    format_comparable_variable,
+    list_wrapped_definitions,
+    walk_referenced_members,
+)
 from fedlocal.runs.record.modules import digest_user_source_files
 from fedlocal.runs.record.names import get_module_name
 from fedlocal.runs.record.record import VARIABLE_PREFIX, digest_text
@@ -24,7 +30,6 @@ from fedlocal.runs.record.syntax import (
     list_imports,
     list_mutated_names,
 )
-from fedlocal.runs.record.variables import format_comparable_variable, walk_referenced_members
 from fedlocal.utils.user_code import SCRIPT_NAMES, is_user_module
 
 
@@ -70,7 +75,7 @@ class _UserCodeCollector:
 
     def __init__(self, packages: Collection[str]) -> None:
         self.modules = set[str]()
-        self.texts = dict[str, set[str]]()
+        self.texts = defaultdict[str, set[str]](set)
         self.variables = list[tuple[str, Any]]()
         self._mentioned = set[str]()
         self._mutated_names = set[str]()
@@ -107,23 +112,19 @@ class _UserCodeCollector:
                 for name, value in self.variables
                 for member in walk_referenced_members(name, value, self._mentioned)
             ]
-            self._types |= {name: _resolve_class(value) for name, value in members}
+            for name, value in members:
+                owner = value.__self__ if isinstance(value, MethodType) else value
+                self._types[name] = owner if isinstance(owner, type) else type(owner)
             for name, value in members:
                 # The contents of a cache depend on earlier calls.
                 if "." not in name or callable(value) or not self._is_mutated(name):
                     self.collect_code(value)
         for name, value in members:
             if isinstance(value, ModuleType) and is_user_module(value.__name__, self._packages):
-                self.modules.update(
-                    f"{value.__name__}.{mention}"
-                    for mention in self._mentioned
-                    if mention.isidentifier()
-                )
-            elif (
-                not self._is_mutated(name)
-                and (text := format_comparable_variable(value)) is not None
-            ):
-                self._add_text(f"{VARIABLE_PREFIX} {name}", text)
+                mentions = filter(str.isidentifier, self._mentioned)
+                self.modules.update(f"{value.__name__}.{mention}" for mention in mentions)
+            elif not self._is_mutated(name) and (text := format_comparable_variable(value)):
+                self.texts[f"{VARIABLE_PREFIX} {name}"].add(text)
 
     def _is_mutated(self, name: str) -> bool:
         """Return whether code changes a variable, by its name or as `self` in its owner's class."""
@@ -175,7 +176,7 @@ class _UserCodeCollector:
         variables = dict(_list_closure_variables(function))
         if _is_script(module_name):
             digest = digest_syntax_trees(trees) if trees else UNKNOWN_DIGEST
-            self._add_text(f"{function.__qualname__} in the script", digest)
+            self.texts[f"{function.__qualname__} in the script"].add(digest)
             self.modules.update(list_imports(trees))
             variables = function.__globals__ | variables
         else:
@@ -184,15 +185,6 @@ class _UserCodeCollector:
         self.variables += [(name, variables[name]) for name in names if not name.startswith("__")]
         if _is_script(module_name) or "<locals>" in function.__qualname__:
             self.variables += _list_defaults(function)
-
-    def _add_text(self, name: str, text: str) -> None:
-        self.texts.setdefault(name, set()).add(text)
-
-
-def _resolve_class(value: Any) -> type:
-    """Return the class of an object, or of a bound method's object; return a class unchanged."""
-    owner = value.__self__ if isinstance(value, MethodType) else value
-    return owner if isinstance(owner, type) else type(owner)
 
 
 def _unwrap_to_functions(member: Any) -> list[FunctionType]:

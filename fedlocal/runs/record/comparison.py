@@ -98,7 +98,8 @@ def explain_resume_refusal(
     """
     layers = compare_layers(stored, current)
     is_private = stored.is_private or current.is_private
-    can_accept = not is_private and _get_layer_classes(stored) == _get_layer_classes(current)
+    old, new = ({path: one[CLASS_KEY] for path, one in x.layers.items()} for x in (stored, current))
+    can_accept = not is_private and old == new
     # An upgrade of a library may restructure the layers of the same model.
     is_comparable = not compare_common_keys(stored.libraries, current.libraries)
     if layers and is_comparable and (strict or not can_accept):
@@ -128,10 +129,6 @@ def explain_resume_refusal(
     if edits and strict and not settings:
         return f"holds a run of other code: {join_differences(edits)}; {advice}"
     return ""
-
-
-def _get_layer_classes(record: RunRecord) -> dict[str, str]:
-    return {path: settings[CLASS_KEY] for path, settings in record.layers.items()}
 
 
 def record_resume_changes(

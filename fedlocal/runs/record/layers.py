@@ -11,18 +11,18 @@ import numpy as np
 from torch import Tensor, nn
 
 from fedlocal.methods.module_structure import list_torch_hooks
-from fedlocal.runs.record.mentions import find_mentioned_names
+from fedlocal.runs.record.mentions import (
+    IGNORED_ATTRIBUTES,
+    find_mentioned_names,
+    format_comparable_variable,
+    walk_referenced_members,
+)
 from fedlocal.runs.record.names import (
     get_module_name,
     get_stable_name,
     is_class_or_function,
 )
 from fedlocal.runs.record.record import CLASS_KEY
-from fedlocal.runs.record.variables import (
-    IGNORED_ATTRIBUTES,
-    format_comparable_variable,
-    walk_referenced_members,
-)
 from fedlocal.utils.source_code import get_version_with_source_hash
 from fedlocal.utils.user_code import get_top_level_package, is_fedlocal_module, is_user_module
 

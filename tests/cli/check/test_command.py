@@ -11,11 +11,16 @@ import pytest
 import torch
 
 from fedlocal.cli.check import cases, comparison, report, speed
-from fedlocal.cli.check.cases import DeviceTestCase, list_all_cases, list_quick_cases
+from fedlocal.cli.check.cases import (
+    DeviceTestCase,
+    list_all_cases,
+    list_quick_cases,
+    write_language_model,
+    write_synthetic_data_files,
+)
 from fedlocal.cli.check.command import main
 from fedlocal.cli.check.comparison import compare_with_cpu
-from fedlocal.cli.check.inputs import write_language_model, write_synthetic_data_files
-from fedlocal.cli.check.peak_memory import track_peak_memory
+from fedlocal.cli.check.speed import track_peak_memory
 from fedlocal.runtime.tracing import backends
 from tests.support import fake_cuda
 from tests.support.gpu_fixtures import engine_in_process, gpu  # noqa: F401 - fixtures

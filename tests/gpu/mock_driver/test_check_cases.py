@@ -6,9 +6,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from fedlocal.cli.check.cases import AUTOCAST, list_all_cases
+from fedlocal.cli.check.cases import (
+    AUTOCAST,
+    list_all_cases,
+    write_language_model,
+    write_synthetic_data_files,
+)
 from fedlocal.cli.check.comparison import compare_with_cpu
-from fedlocal.cli.check.inputs import write_language_model, write_synthetic_data_files
 
 pytestmark = pytest.mark.extended
 

@@ -72,9 +72,9 @@ def watch_rows(monkeypatch) -> None:
     """Let each job that starts or resumes add the rows of its sets to a file in its folder."""
     from fedlocal.jobs import run
 
-    write_data = run.write_data_description
+    write_data = run.write_initial_files
 
-    def record(job, folder):
+    def watch(job, origin, record, folder, is_single_run):
         sim = job.simulation
         pool = number_rows(sim.clients.x)
         sets = {"train": [pool[at] for at in sim.clients.held]}
@@ -86,9 +86,9 @@ def watch_rows(monkeypatch) -> None:
             sets["clients"] = [held_out[at] for rows in sim.client_test.rows for at in rows]
         with (folder / "rows.jsonl").open("a") as file:
             print(json.dumps(sets), file=file)
-        write_data(job, folder)
+        write_data(job, origin, record, folder, is_single_run)
 
-    monkeypatch.setattr(run, "write_data_description", record)
+    monkeypatch.setattr(run, "write_initial_files", watch)
 
 
 def read_sets(folder: Path) -> list[dict[str, set[int]]]:
