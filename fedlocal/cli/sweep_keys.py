@@ -301,6 +301,7 @@ def _find_scoring(cfg: DictConfig) -> tuple[bool | None, bool | None]:
 
     The first is None if it would not, and no setting says so; the second without a plain target.
     """
+    import_libraries_and_freeze_gc()
     parts = []
     # The job reports its own error.
     with suppress(Exception):

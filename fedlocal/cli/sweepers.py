@@ -18,12 +18,12 @@ from fedlocal.cli.grid import MAX_GRID_POINTS, MAX_JOBS, check_sweep_size
 from fedlocal.cli.sweep import Overrides, Sweep
 from fedlocal.cli.sweep_jobs import assign_job_folders, strip_numeric_value
 from fedlocal.cli.sweep_keys import list_jobs
-from fedlocal.config.baselines import MATCHED_JOBS
 from fedlocal.config.errors import (
     COMPOSITION_ERRORS,
     ConfigError,
     format_error_line,
 )
+from fedlocal.config.key_roles import MATCHED_JOBS
 from fedlocal.config.overrides import (
     drop_transient_overrides,
     list_overrides,

@@ -6,6 +6,42 @@ differ in a stack.
 
 from enum import Flag, auto
 
+from fedlocal.config.schedule_horizon import BY_STEPS_KEY, DEFAULT_HORIZONS
+
+# The methods that `baselines=true` adds to a sweep.
+BASELINES = ("pooled", "local_only")
+# Keys and groups that set the number of local steps in a run.
+LENGTH_KEYS = ("rounds", "steps", "H", "period", "strategy.period")
+# Keys that depend on the number of rounds.
+SCHEDULE_KEYS = (*DEFAULT_HORIZONS, BY_STEPS_KEY, "rate.factor", "evaluate.every")
+# A baseline of jobs in rounds or epochs has this key: for each job, its values of the above.
+MATCHED_JOBS = "baselines"
+# Settings that concern the method or its messages, which a baseline is not given as they are.
+ALGORITHM_KEYS = (
+    "strategy",
+    "name",
+    "uplink",
+    "downlink",
+    "mixing",
+    "sampling",
+    "companion",
+    "correction",
+    "period",
+    "privacy",
+    "attack",
+    "faults",
+    "deadline",
+    "availability",
+    "participation",
+    "redundancy",
+    "extensions",
+    "model.personal",
+    "model.personal_steps",
+    "inner",
+    "outer_rate",
+    "runtime.arrivals",
+)
+
 
 class Role(Flag):
     """The properties of a setting.

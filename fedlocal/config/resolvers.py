@@ -22,14 +22,6 @@ SPECIAL_CHARACTERS = re.compile(r"[^\w.-]+")
 MAX_NAME_LENGTH = 80
 
 
-def choose_hydra_output_subdir(run_folder: str) -> str | None:
-    """Return ".hydra", the subfolder for Hydra's config dumps; None if the run already exists.
-
-    None turns the dumps off, so that the original ones in `run_folder` are not overwritten.
-    """
-    return None if (Path(run_folder) / ORIGIN).exists() else HYDRA_RECORDS
-
-
 def format_folder_suffix(name: str | None) -> str:
     """Return a run's name as a safe suffix for its folder name; "" if the run has no name.
 
@@ -82,7 +74,8 @@ RESOLVERS: dict[str, Callable[..., Any]] = {
     "group_options": format_group_options,
     "as_ending": format_folder_suffix,
     "search_direction": choose_search_direction,
-    "records_folder": choose_hydra_output_subdir,
+    # Hydra must not overwrite its records of a run that exists.
+    "records_folder": lambda run: None if Path(run, ORIGIN).exists() else HYDRA_RECORDS,
 }
 _NAMESPACE = "fedlocal."
 # The beginning of a call of one of them. An odd number of backslashes escapes it.

@@ -7,6 +7,7 @@ raise a TypeError that does not name the key.
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
+from functools import cache
 from inspect import Parameter
 from pathlib import Path
 from types import UnionType
@@ -24,6 +25,7 @@ from fedlocal.methods.method import Method
 from fedlocal.objective.options import ModelOptions
 from fedlocal.utils.checks import check_seed
 from fedlocal.utils.signatures import read_signature
+from fedlocal.utils.user_code import is_fedlocal_module
 
 # Integers of the top level: minimum, and an example.
 INTEGER_SETTINGS = {
@@ -112,7 +114,7 @@ def _collect_accepted_types(group_key: str, group: DictConfig) -> dict[str, Any]
     if "_target_" not in group:
         return dict.fromkeys(_list_setting_keys(group), Any)
     target = locate_target(group_key, group["_target_"])
-    hints = _read_parameter_types(target)
+    hints = _read_parameter_types(group_key, group["_target_"])
     shared = {}
     if group_key.split(".")[0] == "partition" and "seed" in group.keys():
         # Null means the seed of the run.
@@ -173,12 +175,20 @@ def _list_setting_keys(group: DictConfig) -> list[str]:
 
 def can_take_parameter(group_key: str, group: DictConfig, key: str) -> bool:
     """Return whether the `_target_` of a config node has a parameter `key`, or takes `**kwargs`."""
-    hints = _read_parameter_types(locate_target(group_key, group["_target_"]))
+    hints = _read_parameter_types(group_key, group["_target_"])
     return key in hints or Parameter.VAR_KEYWORD in hints.values()
 
 
-def _read_parameter_types(target: Any) -> dict[str, Any]:
+def _read_parameter_types(group_key: str, path: str) -> dict[str, Any]:
     """Return the type hint of each parameter; `**kwargs` maps to `Parameter.VAR_KEYWORD`."""
+    target = locate_target(group_key, path)
+    # A cache would keep a user's module alive after the next job has imported it again.
+    is_ours = is_fedlocal_module(str(getattr(target, "__module__", "")))
+    return dict((_read_hints if is_ours else _read_hints.__wrapped__)(target))
+
+
+@cache
+def _read_hints(target: Any) -> dict[str, Any]:
     try:
         parameters = read_signature(target).parameters
     except ValueError:

@@ -36,14 +36,8 @@ def iter_last_round_estimates(
     """Yield estimates of the last round that an interrupted DP run may have computed.
 
     Their maximum is the upper bound that privacy accounting uses. They come from the run's logs and
-    checkpoint intervals: an attempt that had passed its next checkpoint would have saved it.
-
-    Args:
-        folder: The run's folder.
-        sim: The run.
-        previous_origin: The stored settings of the interrupted command.
-        current_origin: The settings of the command that resumes it.
-        progress: The progress in the latest checkpoint.
+    checkpoint intervals: an attempt that had passed its next checkpoint would have saved it. The
+    origins are those of the interrupted and the present command; `progress` is the checkpoint's.
     """
     saved_rounds = len(progress.history)
     metric_rounds = count_rounds_in_metrics(folder)

@@ -14,14 +14,11 @@ from fedlocal.config.job import Job
 from fedlocal.config.run_banner import print_run_banner, print_sweep_banner
 from fedlocal.config.unused_settings import fill_step_counts
 from fedlocal.data.lazy.prefetch import prefetch_worker_scope
-from fedlocal.jobs.job_names import (
-    describe_job_for_trackers,
-    format_config_label,
-    format_job_log_label,
-)
+from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.jobs.provenance import create_origin
 from fedlocal.jobs.resume import start_or_resume_job
 from fedlocal.jobs.run_files import write_initial_files, write_run_results
+from fedlocal.jobs.tracker_labels import describe_job_for_trackers, format_config_label
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.migrations.rules import SPLIT_RULE

@@ -30,8 +30,10 @@ FILES = DEFAULT_FILES | _name_tables("comparison") | {"report.html"}
 
 
 @contextmanager
-def replace_report_files(folder: Path) -> Iterator[Path]:
+def replace_report_files(folder: Path, content: str = "") -> Iterator[Path]:
     """Yield an empty folder, whose files then replace those of the earlier report in `folder`.
+
+    `content` is a digest of what they show, by which `has_report` recognizes them.
 
     Raises:
         FileRefused: Another file is in the way. `folder` is then unchanged.
@@ -48,8 +50,18 @@ def replace_report_files(folder: Path) -> Iterator[Path]:
             delete_file(folder / name)
         for name, path in written.items():
             replace_file(path, folder / name)
+    if content:
+        kept = own - DEFAULT_FILES | written.keys()
+        _write_record(folder, [folder / name for name in kept], content)
     # The folder of a run has checksums, also of the curves that the run drew.
     update_checksums(folder, written)
+
+
+def has_report(folder: Path, content: str) -> bool:
+    """Return whether a folder holds all files of a report with this digest, unchanged."""
+    own = find_report_files(folder)
+    record = read_stored("report", path) if (path := folder / REPORT_RECORD).exists() else {}
+    return record.get("content") == content and own == record["files"].keys()
 
 
 def record_requested_file(folder: Path, path: Path) -> None:
@@ -89,9 +101,9 @@ def find_report_files(folder: Path) -> set[str]:
     return own
 
 
-def _write_record(folder: Path, paths: list[Path]) -> None:
+def _write_record(folder: Path, paths: list[Path], content: str = "") -> None:
     digests = dict[str, list[str]]()
     for path in sorted(paths):
         digests.setdefault(path.name, []).append(hash_file(path))
-    text = json.dumps({"format": FORMAT, "files": digests}, indent=1)
+    text = json.dumps({"format": FORMAT, "files": digests, "content": content}, indent=1)
     write_atomically(folder / REPORT_RECORD, f"{text}\n")

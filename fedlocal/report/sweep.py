@@ -39,7 +39,7 @@ class SweepReport(Callback):
         from fedlocal.report.show import show_report, show_winner_command
         from fedlocal.report.write import (
             list_outdated_comparison_notes,
-            write_report,
+            update_report,
         )
 
         folder = Path(config.hydra.sweep.dir)
@@ -52,7 +52,7 @@ class SweepReport(Callback):
             show_failed_jobs(folder / FAILED)
             show_winner_command(report)
             with _exit_if_refused():
-                write_report(report, folder)
+                update_report(report, folder)
         elif "submitit_folder" in config.hydra.launcher:
             # Its jobs have printed their errors into their own files.
             show_failed_jobs(folder / FAILED)

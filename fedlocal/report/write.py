@@ -16,7 +16,7 @@ from fedlocal.report.figures.sweep_plots import (
     add_client_panels,
     build_classifier_plot,
 )
-from fedlocal.report.folder import replace_report_files
+from fedlocal.report.folder import has_report, replace_report_files
 from fedlocal.report.report import Report
 from fedlocal.report.tabular.client_table import write_client_table
 from fedlocal.report.tabular.comparison import write_comparison
@@ -31,8 +31,11 @@ from fedlocal.report.tabular.tables import (
     mark_grown_losses,
     write_table,
 )
+from fedlocal.utils.checksums import digest_json
 from fedlocal.utils.escaping import escape_markdown
+from fedlocal.utils.reading import read_modification_time
 from fedlocal.utils.run_layout import CURVES, SUMMARY
+from fedlocal.utils.source_code import get_version_with_source_hash
 
 
 def write_report(
@@ -54,6 +57,23 @@ def write_report(
         _write_files(report, draft, html)
         if paper is not None and paper.comparison is not None:
             write_comparison(paper.differences, paper.comparison_keys, paper.comparison, draft)
+
+
+def update_report(report: Report, output_folder: Path) -> None:
+    """Write a report with the default options, unless the folder holds it already."""
+    shown = (
+        report.run_table.to_csv(),
+        report.run_table_notes,
+        report.comparability_notes,
+        report.warnings,
+    )
+    times = [read_modification_time(run.folder / SUMMARY) for run in report.runs]
+    content = digest_json(
+        {"shown": repr(shown), "times": times, "by": get_version_with_source_hash()}
+    )
+    if not has_report(output_folder, content):
+        with replace_report_files(output_folder, content) as draft:
+            _write_files(report, draft, html=False)
 
 
 def _write_files(report: Report, output_folder: Path, html: bool) -> None:

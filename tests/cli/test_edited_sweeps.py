@@ -8,8 +8,8 @@ import pandas as pd
 import pytest
 
 from fedlocal.config.compose import compose
-from fedlocal.jobs.job_names import format_config_label
 from fedlocal.jobs.provenance import load_origin
+from fedlocal.jobs.tracker_labels import format_config_label
 from fedlocal.report.command import main as report
 from fedlocal.utils.folder_lock import lock_folder
 
@@ -83,6 +83,23 @@ def test_a_resume_replaces_lists_and_computes_what_is_missing(cli):
     assert found == [*(("fedavg", seed) for seed in (0, 1, 2)), ("vrl_sgd", 1), ("vrl_sgd", 2)]
     again = cli("resume=s").out
     assert "4 of 4 runs are in" in again and again.count("(finished before)") == 1
+
+
+def test_a_resume_writes_the_report_only_if_it_has_changed(cli):
+    def is_drawn_by(*arguments):
+        before = Path("s/curves.png").stat().st_ino
+        assert cli("resume=s", *arguments).code == 0
+        return Path("s/curves.png").stat().st_ino != before
+
+    assert cli(*SWEEP, "seed=0,1").code == 0
+    assert not is_drawn_by() and not is_drawn_by("seed=1")
+    assert is_drawn_by("seed=2")
+    Path("s/groups.md").unlink()
+    assert is_drawn_by()
+    report(["s", "--only", "seed=0"])
+    assert is_drawn_by() and len(pd.read_csv("s/summary.csv")) == 3
+    Path("s/0").rename("moved")
+    assert is_drawn_by() and len(pd.read_csv("s/summary.csv")) == 2
 
 
 def test_an_added_job_is_named_by_what_tells_it_from_the_stored_runs(cli):

@@ -133,10 +133,7 @@ def _generate_examples(workload: TimedCase, steps: int) -> _Examples:
 def _run_fedlocal_rounds(
     workload: TimedCase, clients: list[_Examples], steps: int, device: torch.device
 ) -> _Rounds:
-    """Run one FedAvg round in fedlocal each time that this endless generator is advanced.
-
-    Each client takes `steps` local steps. The yielded text describes how they were executed.
-    """
+    """Run endless rounds of FedAvg in fedlocal."""
     strategy = Strategy(SGD(_LEARNING_RATE), ConstantPeriod(steps))
     sim = prepare(
         Problem(workload.model(), clients),
@@ -153,11 +150,7 @@ def _run_fedlocal_rounds(
 def _run_pytorch_rounds(
     workload: TimedCase, clients: list[_Examples], steps: int, device: torch.device
 ) -> _Rounds:
-    """Run one FedAvg round in plain PyTorch each time that this endless generator is advanced.
-
-    Each client takes `steps` local steps, with all examples on the device. The yielded text is
-    always "plain loop".
-    """
+    """Run endless rounds of FedAvg in plain PyTorch, with all examples on the device."""
     model = workload.model().to(device)
     clients = [(x.to(device), y.to(device)) for x, y in clients]
     optimizer = torch.optim.SGD(model.parameters(), _LEARNING_RATE)

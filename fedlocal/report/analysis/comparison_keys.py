@@ -8,8 +8,7 @@ from collections.abc import Iterable, Sequence
 from operator import getitem
 from typing import NamedTuple
 
-from fedlocal.config.baselines import ALGORITHM_KEYS, BASELINES
-from fedlocal.config.key_roles import Role, list_keys
+from fedlocal.config.key_roles import ALGORITHM_KEYS, BASELINES, Role, list_keys
 from fedlocal.config.overrides import is_under_any_key
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.overrides import (

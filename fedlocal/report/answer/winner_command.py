@@ -3,7 +3,7 @@
 from contextlib import suppress
 from math import isclose
 
-from fedlocal.config.baselines import MATCHED_JOBS
+from fedlocal.config.key_roles import MATCHED_JOBS
 from fedlocal.config.overrides import override_key, read_search_path
 from fedlocal.config.per_strategy import drop_per_strategy_overrides
 from fedlocal.migrations import read_stored

@@ -8,7 +8,7 @@ from typing import Any
 
 import yaml
 
-from fedlocal.config.baselines import ALGORITHM_KEYS, LENGTH_KEYS, MATCHED_JOBS, SCHEDULE_KEYS
+from fedlocal.config.key_roles import ALGORITHM_KEYS, LENGTH_KEYS, MATCHED_JOBS, SCHEDULE_KEYS
 from fedlocal.config.overrides import is_under_any_key, override_key
 from fedlocal.config.per_strategy import parse_strategy_setting
 from fedlocal.report.overrides import get_run_setting_text

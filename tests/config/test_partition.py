@@ -9,8 +9,12 @@ from omegaconf import OmegaConf
 import partitions
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.config.partition import build_partition
-from fedlocal.config.partition_labels import LABEL_SCHEMES, bin_targets, warn_of_missing_skew
+from fedlocal.config.partition import (
+    LABEL_SCHEMES,
+    bin_targets,
+    build_partition,
+    warn_of_missing_skew,
+)
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.split_constraints import Ties
 from tests.support.prices import PRICES, write_prices
