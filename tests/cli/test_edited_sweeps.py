@@ -134,6 +134,23 @@ def test_the_stale_run_of_a_dropped_value_is_named(cli, edit, capsys):
     assert f"since run 2 (code={old})" in capsys.readouterr().out
 
 
+def test_a_method_that_does_not_use_the_edited_file_has_no_version(cli, edit):
+    assert cli(*SWEEP, "strategy=fedavg,mine.Mine", "seed=0").code == 0
+    edit()
+    assert cli("resume=s", "seed=1").code == 0
+    groups = pd.read_csv("s/groups.csv")
+    assert [*groups["n"]] == [2, 1, 1] and [*groups["code"].isna()] == [True, False, False]
+
+
+def test_an_edit_that_changes_the_data_is_not_harmless(cli, edit):
+    edit("def zero", "def data():\n    return torch.eye(8), torch.arange(8) % 2\n\ndef zero")
+    assert cli(*SWEEP, "dataset=mine.data", "partition=iid").code == 0
+    edit("eye(8)", "eye(8) * 2")
+    outcome = cli("resume=s", "checkpoint.strict=false")
+    assert outcome.code == 2 and "not harmless; give checkpoint.rerun_stale=true" in outcome.err
+    assert cli("resume=s", "checkpoint.rerun_stale=true").code == 0
+
+
 def test_a_harmless_edit_is_remembered_and_the_setting_is_not(cli, edit):
     assert cli(*SWEEP, "strategy=mine.Mine", "seed=0").code == 0
     edit("return 0.0", "return 1.0")

@@ -45,6 +45,8 @@ def mark_code_versions(runs: list[FinishedRun]) -> list[FinishedRun]:
         return runs
 
     def name_version(run: FinishedRun) -> str:
+        if run.folder in records and not any(run.folder in used for used in edited.values()):
+            return ""
         # A run that lacks a file joins those of its first version.
         digests = [used.get(run.folder, next(iter(used.values()))) for used in edited.values()]
         return f"v{sha256(repr(sorted(digests)).encode()).hexdigest()[:6]}"
