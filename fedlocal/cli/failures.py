@@ -103,15 +103,11 @@ def record_failed_job(
 
 def collect_failed_job_exit_codes(sweep_folder: Path) -> list[int]:
     """Return the exit codes in a sweep's failed.txt; delete it if all its jobs have a result."""
-    file = sweep_folder / FAILED
-    if not file.exists():
-        return []
-    # For example "2 in job 1 (lr=-1): ...".
-    lines = [line.split(maxsplit=4) for line in file.read_text(encoding="utf-8").splitlines()]
-    if all((sweep_folder / job.rstrip(":") / SUMMARY).exists() for _, _, _, job, *_ in lines):
+    failed = read_failed_jobs(sweep_folder)
+    if all((sweep_folder / job / SUMMARY).exists() for _, job in failed):
         # These jobs had finished before, and only their extension failed.
-        delete_file(file)
-    return [int(code) for code, *_ in lines]
+        delete_file(sweep_folder / FAILED)
+    return [code for code, _ in failed]
 
 
 def remove_unused_folder(folder: Path, stop_at: Path | None = None) -> None:
@@ -179,3 +175,11 @@ def shorten_warnings() -> Iterator[None]:
         yield
     finally:
         warnings.formatwarning = original
+
+
+def read_failed_jobs(sweep_folder: Path) -> list[tuple[int, str]]:
+    """Return the exit code and the number of each job in a sweep's failed.txt."""
+    file = sweep_folder / FAILED
+    lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
+    # For example "2 in job 1 (lr=-1): ...".
+    return [(int(words[0]), words[3].rstrip(":")) for words in map(str.split, lines)]

@@ -19,6 +19,7 @@ from fedlocal.cli.libraries import import_libraries_and_freeze_gc
 from fedlocal.cli.sweep import Overrides, Sweep
 from fedlocal.config.composer import compose_run, read_notes
 from fedlocal.config.errors import COMPOSITION_ERRORS, ConfigError, instantiate_group
+from fedlocal.config.key_roles import TUNE_KEYS
 from fedlocal.config.known_keys import is_builtin_target, read_top_level_names
 from fedlocal.config.overrides import flatten_unresolved, list_overrides, override_key, select_value
 from fedlocal.config.per_strategy import (
@@ -70,7 +71,8 @@ class _JobKeys:
 
 def list_jobs(sweep: Sweep) -> tuple[list[list[str]], list[str]]:
     """Return the overrides of all jobs, with their baselines; and messages for the user."""
-    jobs = drop_target_from_builtin_jobs(expand_grid(sweep.parse_overrides()))
+    axes = [one for one in sweep.parse_overrides() if one.key_or_group not in TUNE_KEYS]
+    jobs = drop_target_from_builtin_jobs(expand_grid(axes))
     jobs, notes = _drop_missing_keys(jobs, sweep)
     if has_baselines := sweep.cfg.get("baselines") is True:
         # It imports torch.
@@ -301,6 +303,23 @@ def _find_scoring(cfg: DictConfig) -> tuple[bool | None, bool | None]:
 
     The first is None if it would not, and no setting says so; the second without a plain target.
     """
+    has_companion, suits_clients = _inspect_method(cfg)
+    stated, metric = select_value(cfg, _CLIENTS), select_value(cfg, _METRIC)
+    aims = metric == _CLIENT_ACCURACY if metric else has_companion and not cfg.get("privacy")
+    # Patience never selects on the clients' test examples by default.
+    has_patience = bool(select_value(cfg, "goal.patience"))
+    has_goal = select_value(cfg, "goal.target") is not None and not has_patience
+    return (suits_clients or None) if stated is None else stated, aims if has_goal else None
+
+
+def is_personalized(cfg: DictConfig) -> bool:
+    """Return whether the models of a job are meant for its clients' own examples."""
+    has_parts = select_value(cfg, "model.personal") or cfg.model.buffers == "personal"
+    return bool(has_parts) or _inspect_method(cfg)[1]
+
+
+def _inspect_method(cfg: DictConfig) -> tuple[bool, bool]:
+    """Return whether a job has a companion, and whether it scores its clients by default."""
     import_libraries_and_freeze_gc()
     parts = []
     # The job reports its own error.
@@ -311,10 +330,5 @@ def _find_scoring(cfg: DictConfig) -> tuple[bool | None, bool | None]:
     companion = select_value(cfg, "companion._target_")
     has_companion = companion is not None and not companion.endswith(".nothing")
     has_companion |= any(getattr(part, "companion", None) is not None for part in parts)
-    suits_clients = has_companion or any(getattr(part, "suits_clients", False) for part in parts)
-    stated, metric = select_value(cfg, _CLIENTS), select_value(cfg, _METRIC)
-    aims = metric == _CLIENT_ACCURACY if metric else has_companion and not cfg.get("privacy")
-    # Patience never selects on the clients' test examples by default.
-    has_patience = bool(select_value(cfg, "goal.patience"))
-    has_goal = select_value(cfg, "goal.target") is not None and not has_patience
-    return (suits_clients or None) if stated is None else stated, aims if has_goal else None
+    suits_clients = any(getattr(part, "suits_clients", False) for part in parts)
+    return has_companion, has_companion or suits_clients

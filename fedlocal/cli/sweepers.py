@@ -1,10 +1,6 @@
 """Run a sweep: with any of Hydra's sweepers, or by default as a grid of the missing jobs."""
 
-import time
-from collections import Counter
-from collections.abc import Callable, Sequence
-from copy import deepcopy
-from pathlib import Path
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, cast
 
 from hydra._internal.callbacks import Callbacks
@@ -15,25 +11,25 @@ from hydra.types import HydraContext
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.cli.grid import MAX_GRID_POINTS, MAX_JOBS, check_sweep_size
+from fedlocal.cli.launch import launch_plan
 from fedlocal.cli.sweep import Overrides, Sweep
 from fedlocal.cli.sweep_jobs import assign_job_folders, strip_numeric_value
 from fedlocal.cli.sweep_keys import list_jobs
+from fedlocal.cli.tuning_jobs import read_tuned_keys
 from fedlocal.config.errors import (
     COMPOSITION_ERRORS,
     ConfigError,
     format_error_line,
 )
-from fedlocal.config.key_roles import MATCHED_JOBS
 from fedlocal.config.overrides import (
-    drop_transient_overrides,
     list_overrides,
-    override_key,
 )
 from fedlocal.config.search import GRID_SAMPLER, GRID_SWEEPER, is_search
-from fedlocal.jobs.job_names import VARYING_KEY
-from fedlocal.utils.atomic import write_atomically
+from fedlocal.jobs.stored_settings import StoredRun
 from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.run_layout import FAILED, ORIGIN, SWEEP
+
+# Maximum number of runs that a message lists.
+MAX_LISTED_RUNS = 5
 
 
 def run_sweep(sweep: Sweep, task: Callable[[DictConfig], Any]) -> None:
@@ -68,6 +64,11 @@ def _check_needs_no_grid(sweep: Sweep) -> None:
                 f"{one.input_line} would replace every {group} of this search; search over"
                 f" {group}=own alone"
             )
+        if sweep.cfg.get("tune"):
+            raise ConfigError(
+                "tune= chooses among the values of a grid, and a search chooses its own; leave out"
+                " tune= or hydra/sweeper"
+            )
         if str(one.input_line).lower() == "baselines=true":
             raise ConfigError(
                 "baselines=true adds jobs to a grid, and not to a search; run the baselines"
@@ -77,31 +78,39 @@ def _check_needs_no_grid(sweep: Sweep) -> None:
 
 def run_grid_sweep(sweep: Sweep, launcher: Launcher) -> None:
     """Check a grid's jobs before the first of them starts, and launch them."""
+    tuned_keys = read_tuned_keys(sweep)
     jobs, notes = list_jobs(sweep)
     shared = [one for one in jobs[0] if all(one in job for job in jobs)]
     _check_jobs(sweep, jobs, shared)
+    if tuned_keys:
+        # It imports pandas.
+        from fedlocal.cli.tuning import run_tuned_sweep
+
+        _print_lines(notes)
+        return run_tuned_sweep(sweep, launcher, jobs, tuned_keys)
     plan = assign_job_folders(jobs, sweep)
     with_all = f", all with {' '.join(one.lstrip('+') for one in shared)}" * bool(shared)
-    for line in (*[f"{plan.size} jobs{with_all}"] * (plan.size > 1), *plan.lines, *notes):
+    title = [f"{plan.size} jobs{with_all}"] * (plan.size > 1)
+    _print_lines([*title, *plan.lines, *_describe_other_runs(plan.others, shared), *notes])
+    launch_plan(sweep, launcher, plan, [*jobs, *(run.origin.overrides for run in plan.others)])
+
+
+def _print_lines(lines: Sequence[str]) -> None:
+    for line in lines:
         print(escape_control_characters(line), flush=True)
 
-    record = sweep.folder / SWEEP
-    earlier = record.read_bytes() if record.is_file() else None
-    started = _read_origin_times(sweep.folder)
-    _save_record(sweep.cfg, [*jobs, *plan.others], record)
-    launched = [*plan.checks, *plan.jobs]
-    sweep.loader.progress = plan.size - len(plan.jobs), len(plan.checks), plan.size, time.time()
-    size = sweep.cfg.hydra.sweeper.max_batch_size
-    size = len(launched) if size in (None, -1) else size
-    for first in range(0, len(launched), size):
-        for result in launcher.launch(launched[first : first + size], initial_job_idx=first):
-            # Reading it raises the job's exception.
-            _ = result.return_value
-    failed = sweep.folder / FAILED
-    is_refused = failed.exists() and len(failed.read_bytes().splitlines()) >= len(launched)
-    if earlier is not None and is_refused and _read_origin_times(sweep.folder) == started:
-        # Every later resume would repeat the mistake.
-        write_atomically(record, earlier.decode())
+
+def _describe_other_runs(others: Sequence[StoredRun], shared: Collection[str]) -> list[str]:
+    """Return a message on the runs in a sweep's folder that no job asks for, if there are any."""
+    names = [
+        f"{run.folder.name} ({' '.join(x for x in run.origin.overrides if x not in shared)})"
+        for run in others[:MAX_LISTED_RUNS]
+    ]
+    more = f" and {len(others) - MAX_LISTED_RUNS} more" * (len(others) > MAX_LISTED_RUNS)
+    listed = ", ".join(names) + more
+    return [f"other runs remain in the folder and are included in the report: {listed}"] * bool(
+        names
+    )
 
 
 def _check_jobs(sweep: Sweep, jobs: Sequence[Overrides], shared: Sequence[str]) -> None:
@@ -126,19 +135,3 @@ def _check_jobs(sweep: Sweep, jobs: Sequence[Overrides], shared: Sequence[str]) 
                 " sweep would ignore; give one command for each such option, with the same"
                 " hydra.sweep.dir"
             )
-
-
-def _save_record(cfg: DictConfig, jobs: Sequence[Overrides], path: Path) -> None:
-    """Save a sweep's configuration for `resume=`, and the keys by which its jobs are named."""
-    record = deepcopy(cfg)
-    record.hydra.overrides.task = drop_transient_overrides(list_overrides(cfg))
-    record.checkpoint.strict = True
-    counts = Counter(map(override_key, {one.lstrip("+") for job in jobs for one in job}))
-    varying = [key for key, count in counts.items() if count > 1 and key != MATCHED_JOBS]
-    OmegaConf.update(record, VARYING_KEY, sorted(varying), force_add=True)
-    write_atomically(path, OmegaConf.to_yaml(record))
-
-
-def _read_origin_times(folder: Path) -> dict[Path, int]:
-    """Return when each job last stored its settings, which it does before it trains."""
-    return {path: path.stat().st_mtime_ns for path in folder.rglob(ORIGIN)}

@@ -16,7 +16,11 @@ from torch import Tensor
 
 from fedlocal.config.components import has_explicit_loss
 from fedlocal.config.data_function import DataFunction, has_custom_dataset_loader
-from fedlocal.config.dataset_clients import build_client_test_sets, build_clients
+from fedlocal.config.dataset_clients import (
+    build_client_test_sets,
+    build_clients,
+    is_validation_only,
+)
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.known_keys import SHARED_DATASET_KEYS
 from fedlocal.config.model import import_custom_forward
@@ -51,6 +55,8 @@ _Cache = dict[str, tuple[Dataset, dict[str, str]]]
 # The last dataset and its configuration, for the next job; None where every job loads its own.
 _dataset_cache: ContextVar[_Cache | None] = ContextVar("shared", default=None)
 PUBLIC_KEY = "public_examples"
+# The fraction that a run with `dataset.validation_only` holds out if it has no validation set.
+DEFAULT_VALIDATION_FRACTION = 0.1
 # Loader arguments: the test fraction, and explicit test rows that replace it. Loaders that fit
 # their preprocessing are called a second time with these rows.
 TEST_FRACTION_KEY = "test_fraction"
@@ -156,10 +162,12 @@ def _load_and_split_dataset(
     if not (isinstance(dataset.x_train, StreamedInputs) or are_all_clients_remote(dataset.here)):
         # A user's loader may give these keys another meaning.
         _warn_of_unused_streaming(options if data_function else cfg.dataset, dataset)
+    is_image_folder = str(cfg.dataset._target_) == _IMAGE_FOLDER_TARGET
+    if is_validation_only(cfg) and (dataset.x_val is None or isinstance(test_part, Site)):
+        fraction = fraction or DEFAULT_VALIDATION_FRACTION
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
         # `fit_table_preprocessing` computes the inputs once the training examples are known.
         dataset = dataset.unprepared
-    is_image_folder = str(cfg.dataset._target_) == _IMAGE_FOLDER_TARGET
     dataset = _drop_unwanted_validation_files(dataset, fraction, test_part, is_image_folder)
     if fraction or isinstance(test_part, Fold):
         key = "dataset.validation_fraction" if fraction else "dataset.folds"

@@ -16,6 +16,8 @@ LENGTH_KEYS = ("rounds", "steps", "H", "period", "strategy.period")
 SCHEDULE_KEYS = (*DEFAULT_HORIZONS, BY_STEPS_KEY, "rate.factor", "evaluate.every")
 # A baseline of jobs in rounds or epochs has this key: for each job, its values of the above.
 MATCHED_JOBS = "baselines"
+# Keys of a sweep that its jobs do not get.
+TUNE_KEYS = ("tune", "tune_seeds")
 # Settings that concern the method or its messages, which a baseline is not given as they are.
 ALGORITHM_KEYS = (
     "strategy",
@@ -109,6 +111,7 @@ KEY_ROLES = {
     "checkpoint": Role.FREE | Role.NEUTRAL,
     "tracking": Role.FREE | Role.NEUTRAL,
     "baselines": Role.FREE | Role.NEUTRAL,
+    **dict.fromkeys(TUNE_KEYS, Role.FREE | Role.NEUTRAL),
 }
 
 

@@ -20,6 +20,7 @@ SHARED_DATASET_KEYS = {
     "public_examples": int | None,
     "stream": bool | None,
     "workers": int,
+    "validation_only": bool,
 }
 # Keys of the group model that apply to any model, unless its function takes them itself.
 SHARED_MODEL_KEYS = {

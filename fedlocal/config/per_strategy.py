@@ -21,7 +21,9 @@ from fedlocal.utils.spelling import to_stored_spelling
 PER_STRATEGY = "per_strategy"
 _OVERRIDE = re.compile(rf"\+{{0,2}}{PER_STRATEGY}\.([\w-]+)\.([^=]+)=(.*)", re.DOTALL)
 # Keys that decide which settings apply, or that concern the sweep as a whole.
-_SWEEP_WIDE_KEYS = re.compile(rf"(strategy|experiment|baselines|(hydra|{PER_STRATEGY})([./].*)?)")
+_SWEEP_WIDE_KEYS = re.compile(
+    rf"(strategy|experiment|baselines|tune|tune_seeds|(hydra|{PER_STRATEGY})([./].*)?)"
+)
 
 
 class StrategySetting(NamedTuple):

@@ -28,6 +28,8 @@ def format_job_log_label(folder: Path, metadata: dict[str, Any], sweep_name: str
         x for x in metadata["overrides"] if not is_hydra_override(x) and override_key(x) != "name"
     ]
     varying = format_varying_settings(folder.parent, to_effective_overrides(task, used))
+    if metadata["config"]["dataset"].get("validation_only"):
+        varying = f"tuning {varying}"
     if name := metadata["config"].get("name"):
         return f"{name} ({varying})" if varying else str(name)
     return varying or metadata["name"]

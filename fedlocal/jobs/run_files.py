@@ -163,6 +163,10 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
         "code_sha256": sha256(repr(sorted(origin.code.items())).encode()).hexdigest(),
         "versions": origin.versions,
     }
+    if job.num_redundant_examples:
+        x, y = sim.clients.x, sim.clients.y
+        example_bytes = (x.nbytes + y.nbytes) / len(y)
+        summary["copied_bytes"] = round(job.num_redundant_examples * example_bytes)
     if job.compute_data_digest is not None:
         summary[DATA_DIGEST_KEY] = job.compute_data_digest()
     if isinstance(job.test_part, Site):

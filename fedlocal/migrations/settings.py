@@ -63,7 +63,7 @@ _ADDED_SETTINGS: Mapping[Release, Mapping[str, Content]] = {
 }
 # The lines for such keys that a sweep's copy of conf/ lacks, by file.
 _ADDED_LINES = {
-    "config.yaml": ("batch_order: round", "accept: []"),
+    "config.yaml": ("batch_order: round", "accept: []", "tune: null", "tune_seeds: 2"),
     "dataset/huggingface.yaml": ("  encoding: null",),
     "dataset/text_csv.yaml": ("text: null",),
     "runtime/flower.yaml": ("reuse: true",),

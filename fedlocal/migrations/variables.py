@@ -11,7 +11,8 @@ Content = dict[str, Any]
 _GROUPS = "attack|availability|companion|correction|inner|mixing|outer_rate|privacy|sampling"
 # One plus could also set these keys of fedlocal.
 _SWITCHES = "batch_order|deterministic|stop_at_steps"
-_NAMES = rf"{_GROUPS}|{_SWITCHES}|accept|accumulate|baselines|name|redundancy|scoring(?==[^{{])"
+_KEYS = "accept|accumulate|baselines|name|redundancy|tune|tune_seeds"
+_NAMES = rf"{_GROUPS}|{_SWITCHES}|{_KEYS}|scoring(?==[^{{])"
 _ADDITION = re.compile(rf"(\++)({_NAMES})(\.[\w.]+)?=(.*)")
 # A sweep puts a backslash before braces.
 _REFERENCE = r"(\$\\?{{)(?:_own_\.)?{}\b"

@@ -82,6 +82,7 @@ def main(arguments: list[str] | None = None) -> None:
         set_metric_directions,
     )
     from fedlocal.report.analysis.series import is_evaluation_metric
+    from fedlocal.report.figures.palette import build_palette
     from fedlocal.report.figures.sweep_plots import draw_paper_figure
     from fedlocal.report.folder import record_requested_file
     from fedlocal.report.report import ReportOptions, build_report
@@ -112,6 +113,7 @@ def main(arguments: list[str] | None = None) -> None:
             check_plotly_installed()
         runs, notes = read_all_runs(options.folders)
         _respell_config_names(options, runs)
+        palette = build_palette(runs)
         runs = set_metric_directions(
             filter_runs(runs, options.only), options.maximize, options.minimize
         )
@@ -134,6 +136,7 @@ def main(arguments: list[str] | None = None) -> None:
             options.by,
             options.label,
             options.compare,
+            palette,
         )
         report = build_report(runs, report_options, options.percent)
         # They may explain why a comparison is refused.

@@ -22,7 +22,7 @@ def _name_tables(*stems: str) -> set[str]:
 
 # What a report may write without options. The next report replaces or deletes all of these.
 DEFAULT_FILES = {
-    *_name_tables("summary", "groups", "target", "published", "by_client"),
+    *_name_tables("summary", "groups", "target", "published", "by_client", "chosen_values"),
     *(f"{stem}.png" for stem in ("curves", "clients", "heat", "target", "roc", "calibration")),
     "warnings.md",
 }

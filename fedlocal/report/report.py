@@ -9,6 +9,7 @@ import pandas as pd
 
 from fedlocal.report.analysis.budgets import list_budget_notes
 from fedlocal.report.analysis.by_client import split_groups_by_test_client
+from fedlocal.report.analysis.caveats import mark_missing_runs
 from fedlocal.report.analysis.comparable import drop_incomparable_metrics
 from fedlocal.report.analysis.comparison_keys import (
     list_unequal_schedule_notes,
@@ -36,7 +37,11 @@ from fedlocal.report.analysis.target import (
     tabulate_target_costs,
     validate_target_accuracy,
 )
-from fedlocal.report.analysis.tuning import TuningResult, select_best_hyperparameters
+from fedlocal.report.analysis.tuning import (
+    TuningResult,
+    read_stored_tuning,
+    select_best_hyperparameters,
+)
 from fedlocal.report.analysis.unequal import (
     list_unequal_condition_notes,
     list_unequal_training_notes,
@@ -48,6 +53,7 @@ from fedlocal.report.figures.heat_maps import (
     explain_skipped_heat_maps,
 )
 from fedlocal.report.figures.lines import DEFAULT_FIGURE_OPTIONS, FigureOptions
+from fedlocal.report.figures.palette import Palette, build_palette
 from fedlocal.report.method_names import find_custom_strategies
 from fedlocal.report.overrides import (
     add_per_strategy_keys,
@@ -107,6 +113,7 @@ class ReportOptions(NamedTuple):
         by: Metric for that selection; None for a validation metric.
         labels: Display names, each "NAME=TEXT".
         compared: Config keys that identify the compared methods, such as `strategy`.
+        palette: The colors of the methods; None assigns them to those of the report's runs.
     """
 
     heat: str | None = None
@@ -117,6 +124,7 @@ class ReportOptions(NamedTuple):
     by: str | None = None
     labels: Sequence[str] = ()
     compared: Sequence[str] = ()
+    palette: Palette | None = None
 
 
 @dataclass(frozen=True)
@@ -135,7 +143,7 @@ class Report:
         metric: Metric of the heat map.
         notes: Caveats for comparing the runs.
         figure_options: Display names, and the compared settings.
-        tuning: The hyperparameter selection of `--best`, which determined `groups`; or None.
+        tuning: The choices of `tune=` or `--best`, which determined `groups`; or None.
     """
 
     runs: list[FinishedRun]
@@ -222,6 +230,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     Raises:
         ValueError: An option does not fit the runs; the message lists the valid values.
     """
+    palette = options.palette or build_palette(runs)
     runs = [
         run._replace(summary=run.summary | read_selected_scores(run.summary, run.history))
         for run in runs
@@ -235,18 +244,20 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     runs = tag_runs_with_superseded_rules(runs, options.best)
     uncapped, limit_notes = drop_unused_round_limits(list_baselines_under_their_jobs(runs))
     groups = group_runs(uncapped)
-    notes = (
-        notes + new_notes + schedule_notes + limit_notes + list_seed_and_fold_mismatch_notes(groups)
-    )
+    notes += [*new_notes, *schedule_notes, *limit_notes]
     names = _build_display_names(options.labels, groups)
     standardized = find_standardized_columns(run.summary for run in runs)
     names = replace(
         names, percent=percent, standardized=standardized, time_kind=describe_time_source(runs)
     )
-    tuned = select_best_hyperparameters(groups, options.best, options.by) if options.best else None
+    if options.best and len(select_finished_groups(groups)) < len(groups):
+        notes.append("--best leaves out the unfinished runs")
+    tuned = _apply_tuning(groups, options)
+    groups = mark_missing_runs(groups if tuned is None else tuned.groups)
+    notes += list_seed_and_fold_mismatch_notes(groups)
     if tuned is not None:
-        groups = tuned.groups
-        notes = notes + tuned.notes
+        tuned = tuned._replace(groups=groups)
+        notes += tuned.notes
     rows = [group.settings for group in repeat_groups_over_ignored_keys(groups)]
     notes += list_unequal_schedule_notes(
         rows, split_comparison_keys(rows, [key for key in compared if key in rows[0]])
@@ -282,9 +293,23 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         heat_keys,
         _choose_heat_map_metric(groups, options.metric),
         remarks,
-        FigureOptions(names=names, compared=compared),
+        FigureOptions(names=names, compared=compared, palette=palette),
         tuned,
     )
+
+
+def _apply_tuning(groups: list[Group], options: ReportOptions) -> TuningResult | None:
+    """Return the choices of tuned sweeps, or else make those of `--best`; None without either."""
+    if (stored := read_stored_tuning(groups)) is None:
+        return (
+            select_best_hyperparameters(groups, options.best, options.by) if options.best else None
+        )
+    if options.by or not stored.best_values[0].keys() >= {*options.best}:
+        raise ValueError(
+            f"tune= has already chosen {' and '.join(stored.best_values[0])} on other seeds; leave"
+            " out --best, or list all keys in tune=[...] of a new sweep"
+        )
+    return stored
 
 
 def _relabel_heat_map_groups(

@@ -13,6 +13,7 @@ from rich.filesize import decimal
 from rich.table import Table
 
 from fedlocal.config.per_strategy import PER_STRATEGY
+from fedlocal.report.analysis.caveats import CAVEATS
 from fedlocal.report.analysis.file_units import find_standardized_columns, is_main_error
 from fedlocal.report.analysis.loss_growth import choose_growth_mark
 from fedlocal.report.analysis.series import is_evaluation_metric
@@ -82,7 +83,7 @@ def show_report(report: Report, folder: Path) -> None:
     from fedlocal.report.tabular.tables import apply_display_names
 
     names = report.figure_options.names
-    table = apply_display_names(report.run_table, names).to_dict("records")
+    table = apply_display_names(report.run_table.drop(columns=CAVEATS), names).to_dict("records")
     settings = [key for key in table[0] if key not in COLUMNS and not is_evaluation_metric(key)]
     texts = [{key: str(row[key]) for key in settings} for row in table]
     shared_keys = [
@@ -92,7 +93,7 @@ def show_report(report: Report, folder: Path) -> None:
     shows_means = len(report.groups) < len(table) and any(group.size > 1 for group in report.groups)
     continues = any(get_run_setting_text(run, "goal.stop") == "false" for run in report.runs)
     shows_final_values = continues or not report.has_stated_target
-    shows_runs = shows_final_values and not shows_means
+    shows_runs = shows_final_values and not shows_means and report.tuning is None
     majority_note = (
         describe_prevailing_settings(_drop_non_setting_columns(texts)) if shows_runs else ""
     )
@@ -109,6 +110,11 @@ def show_report(report: Report, folder: Path) -> None:
     show_published_comparisons(report.published_comparisons, names)
     if report.has_stated_target:
         _show_ranking(report, folder, [] if shows_final_values else report.ranking_notes)
+    if report.tuning is not None:
+        from fedlocal.report.tabular.chosen_values import build_chosen_table
+
+        print("Chosen values:")
+        show_table(build_chosen_table(report.tuning, names))
     print(escape_control_characters(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
     if shows_runs:
         for remark in report.run_table_notes:

@@ -18,6 +18,7 @@ from fedlocal.report.figures.sweep_plots import (
 )
 from fedlocal.report.folder import has_report, replace_report_files
 from fedlocal.report.report import Report
+from fedlocal.report.tabular.chosen_values import write_chosen_table
 from fedlocal.report.tabular.client_table import write_client_table
 from fedlocal.report.tabular.comparison import write_comparison
 from fedlocal.report.tabular.for_paper import PaperTables
@@ -26,7 +27,7 @@ from fedlocal.report.tabular.ranked_tables import rank_group_table, rank_target_
 from fedlocal.report.tabular.tables import (
     add_units_to_headings,
     apply_display_names,
-    format_cell,
+    format_cells,
     format_table,
     mark_grown_losses,
     write_table,
@@ -66,6 +67,7 @@ def update_report(report: Report, output_folder: Path) -> None:
         report.run_table_notes,
         report.comparability_notes,
         report.warnings,
+        report.tuning and report.tuning.choices,
     )
     times = [read_modification_time(run.folder / SUMMARY) for run in report.runs]
     content = digest_json(
@@ -78,7 +80,7 @@ def update_report(report: Report, output_folder: Path) -> None:
 
 def _write_files(report: Report, output_folder: Path, html: bool) -> None:
     names = report.figure_options.names
-    runs = apply_display_names(report.run_table, names).map(format_cell)
+    runs = format_cells(apply_display_names(report.run_table, names))
     runs = mark_grown_losses(runs, report.runs)
     write_table(
         report.run_table,
@@ -101,6 +103,8 @@ def _write_files(report: Report, output_folder: Path, html: bool) -> None:
             )
     if report.has_stated_target:
         _write_ranking(report, output_folder)
+    if report.tuning is not None:
+        write_chosen_table(report.tuning, names, output_folder)
     if report.warnings:
         items = "".join(f"- {escape_markdown(line)}\n" for line in report.warnings)
         (output_folder / "warnings.md").write_text(items, encoding="utf-8", newline="")
@@ -108,7 +112,7 @@ def _write_files(report: Report, output_folder: Path, html: bool) -> None:
         write_published_comparison(report.published_comparisons, names, output_folder)
     draw_training_curves(report.displayed_groups, output_folder / CURVES, report.figure_options)
     if has_client_scores(report.groups):
-        draw_client_metric_cdf(report.groups, output_folder / "clients.png", names)
+        draw_client_metric_cdf(report.groups, output_folder / "clients.png", report.figure_options)
     if parts := split_groups_by_test_client(report.displayed_groups):
         write_client_table(report, parts, output_folder)
     if "auc" in list_prediction_metrics(report.displayed_groups):

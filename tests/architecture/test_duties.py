@@ -31,7 +31,7 @@ MAY_DIFFER = (
     "availability", "batch_order",
     # Local steps do not read these.
     "guard", "evaluate", "metrics", "diagnostics", "goal", "checkpoint", "spill", "tracking",
-    "callbacks", "name", "baselines", "experiment", "accept",
+    "callbacks", "name", "baselines", "tune", "tune_seeds", "experiment", "accept",
 )  # fmt: skip
 
 

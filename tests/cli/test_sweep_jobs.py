@@ -18,7 +18,7 @@ def test_jobs_that_differ_in_numbers_are_composed_once_to_find_copies():
 
     seeds = [f"seed={seed}" for seed in range(100)]
     jobs = [*product(["strategy=reads", "strategy=ignores"], ["H=1", "H=2"], seeds)]
-    assert _find_duplicate_jobs(jobs, set(), compose)[0] == {*range(300, 400)}
+    assert _find_duplicate_jobs(jobs, set(), compose)[0].keys() == {*range(300, 400)}
     assert len(composed) == 2
 
 

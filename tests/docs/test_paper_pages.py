@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from fedlocal import read_runs
 from tests.support.real_data import find_real_data
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -40,7 +41,7 @@ def quote_notes(text):
 def run_page(name, folder, tables, *more, heading=""):
     """Run the commands from a heading on, also for Markdown and SVG, and compare the tables."""
     page = (DOCS / name).read_text()
-    lines = re.findall(r"^    ((?:SWEEP=|fedlocal).*)", page[page.index(heading) :], re.M)
+    lines = re.findall(r"^    (fedlocal.*)", page[page.index(heading) :], re.M)
     again = [line for line in lines if "results.tex" in line or "hospitals.tex" in line]
     again += [line for line in lines if ".pdf" in line and WRITE]
     others = [line.replace(".tex", ".md").replace(".pdf", ".svg") for line in again]
@@ -62,7 +63,7 @@ def run_page(name, folder, tables, *more, heading=""):
 def test_from_a_sweep_to_a_paper(tmp_path):
     tables = {"results": "results.md", "comparison": "sweep/comparison.md"}
     page = run_page("sweeps/paper.md", tmp_path, tables)
-    assert len([*tmp_path.glob("sweep/*/summary.json")]) == 210
+    assert len(read_runs([tmp_path / "sweep"])) == 70
     if shutil.which("pdflatex") is None:
         pytest.skip("needs pdflatex")
     (tmp_path / "paper.tex").write_text(re.findall(r"```latex\n(.*?)```", page, re.S)[0])

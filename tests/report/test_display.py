@@ -150,8 +150,9 @@ def test_a_figure_for_a_paper_leaves_its_sentences_to_the_caption(sweep, monkeyp
     first, second = plot.get_lines()
     assert plot.get_ylabel() == "test accuracy (%)"
     assert first.get_ydata() == pytest.approx([25, 57.6])
-    assert first.get_linewidth() == second.get_linewidth()
-    assert (first.get_marker(), second.get_marker()) == ("o", "s")
+    # The second method is the user's own.
+    assert 2 * first.get_linewidth() == second.get_linewidth()
+    assert (first.get_marker(), second.get_marker()) == ("o", "v")
 
 
 def test_the_bytes_of_both_directions_share_a_unit(tmp_path):

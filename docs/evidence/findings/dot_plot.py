@@ -5,7 +5,7 @@ from pathlib import Path
 import pandas as pd
 
 from fedlocal.report.figures.axes import set_axis_scale_and_ticks
-from fedlocal.report.figures.lines import PALETTE
+from fedlocal.report.figures.palette import COLORS
 from fedlocal.report.printing import DEFAULT_NAMES, get_metric_label
 
 
@@ -18,7 +18,7 @@ def draw_dots(results: pd.DataFrame, path: Path, metric: str, keys: list[str]) -
     labels = DEFAULT_NAMES.format_labels(rows[keys].replace("-", "").to_dict("records"))
     figure = Figure(figsize=(9, 3), layout="constrained")
     plot = figure.subplots()
-    plot.errorbar(rows["mean"], labels, xerr=rows.deviation, fmt="o", color=PALETTE[0])
+    plot.errorbar(rows["mean"], labels, xerr=rows.deviation, fmt="o", color=COLORS[0])
     plot.set(xlabel=get_metric_label(metric))
     set_axis_scale_and_ticks(plot, "x", rows["mean"].tolist(), min_log_ratio=8, axis_inches=5)
     plot.grid(alpha=0.3, which="both")

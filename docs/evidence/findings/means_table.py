@@ -14,7 +14,7 @@ from fedlocal.report.tabular.paper_table import (
     build_result_column,
     choose_heading_and_unit,
 )
-from fedlocal.report.tabular.ranking import explain_daggers
+from fedlocal.report.tabular.ranking import explain_marks
 
 
 def build_table_from_means(
@@ -48,4 +48,4 @@ def build_table_from_means(
     ]
     keys = [Column(key, [row[key] for row in rows], [False] * len(rows)) for key in rows[0]]
     table = assemble_table([*keys, *columns])
-    return table._replace(notes=explain_daggers(table.texts))
+    return table._replace(notes=explain_marks(table.texts))

@@ -9,7 +9,7 @@ import pandas as pd
 from seed_values import parse_seeds, summarize_seeds
 
 from fedlocal.report.figures.axes import set_axis_scale_and_ticks, set_x_ticks_at_values
-from fedlocal.report.figures.lines import PALETTE
+from fedlocal.report.figures.palette import COLORS
 from fedlocal.report.printing import DEFAULT_NAMES
 
 # A period keeps the error if that is at most this multiple of the synchronous error.
@@ -84,7 +84,7 @@ def draw_growth(results: pd.DataFrame, path: Path, label: str, steps: int | None
     sizes = measured.x.unique()
     ceiling = [steps or size for size in sizes]
     plot.plot(sizes, ceiling, color="0.5", label="synchronous SGD: T rounds")
-    for color, (strategy, rows) in zip(PALETTE, measured.groupby("strategy"), strict=False):
+    for color, (strategy, rows) in zip(COLORS, measured.groupby("strategy"), strict=False):
         name = DEFAULT_NAMES.format_value("strategy", strategy)
         plot.errorbar(sizes, rows["mean"], rows.deviation, color=color, marker="o", label=name)
         bound = rows["mean"].iloc[0] * (sizes / sizes[0]) ** bounds[strategy]

@@ -128,7 +128,7 @@ def _split_group_by_test_client(group: Group, include_local_models: bool) -> Ite
         for label, client in clients_by_label.items():
             runs = tuple(_restrict_run_to_client(run, owner, client) for run in group.runs)
             if _pool_predictions(runs[:1]).is_defined or any(run.diverged for run in runs):
-                yield Group(f"{group.label} {label}", method | {CLIENT: label}, runs)
+                yield Group(f"{group.label} {label}", method | {CLIENT: label}, runs, group.caveats)
 
 
 def _restrict_run_to_client(

@@ -8,21 +8,21 @@ import numpy as np
 
 from fedlocal.report.analysis.budgets import has_cost_budget, has_ended_far_from_budget
 from fedlocal.report.analysis.by_client import compute_prediction_metric, list_prediction_metrics
+from fedlocal.report.analysis.caveats import list_caveats
 from fedlocal.report.analysis.comparable import (
     are_tested_on_held_out_clients,
     choose_accuracy_metric,
 )
 from fedlocal.report.analysis.file_units import is_main_error
-from fedlocal.report.analysis.loss_growth import has_grown_loss
 from fedlocal.report.analysis.series import (
     collect_result_display_names,
     compute_rounded_mean,
     get_last_value,
 )
 from fedlocal.report.analysis.target import (
-    COST_READERS,
     find_first_row_at_target,
     get_target_metric,
+    read_cost,
 )
 from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.overrides import is_unfinished
@@ -93,10 +93,7 @@ class FinalResults(NamedTuple):
         if metric not in (metrics := self.metrics):
             raise ValueError(f"--columns must be among {', '.join(metrics)}, got {metric}")
         if self.is_cost_to_target(metric):
-            return [
-                self.summarize_cost_to_target(group, TARGET_COST_COLUMNS[metric])
-                for group in self.groups
-            ]
+            return self.summarize_costs_to_target(TARGET_COST_COLUMNS[metric])
         read_value = (
             get_last_value
             if metric in collect_result_display_names(self.groups)
@@ -104,17 +101,22 @@ class FinalResults(NamedTuple):
         )
         return [_summarize_final_metric(one, metric, read_value) for one in self.groups]
 
-    def summarize_cost_to_target(self, group: Group, key: str) -> MetricSample:
-        """Summarize a group's cost to the target; if a run misses it, count those that reach it."""
+    def summarize_costs_to_target(self, key: str) -> list[MetricSample]:
+        """Return each group's statistics of a cost to the target."""
         assert self.target is not None
         column = get_target_metric(self.target, self.groups)
-        rows = [find_first_row_at_target(run, column, self.target) for run in group.runs]
-        costs = [None if row is None else COST_READERS[key](row) for row in rows]
-        sample = _summarize_values(group, [nan if cost is None else cost for cost in costs])
-        reached = sum(row is not None for row in rows)
-        measured = any(row.get(column) is not None for run in group.runs for row in run.history)
-        text = f"{reached} of {group.size}" if measured and reached < group.size else ""
-        return sample._replace(text=text)
+        return [summarize_cost(group, column, self.target, key) for group in self.groups]
+
+
+def summarize_cost(group: Group, metric: str, target: float, key: str) -> MetricSample:
+    """Summarize a group's cost to a target; if a run misses it, count those that reach it."""
+    rows = [find_first_row_at_target(run, metric, target) for run in group.runs]
+    costs = [read_cost(run, row, key) for run, row in zip(group.runs, rows, strict=True)]
+    sample = _summarize_values(group, [nan if cost is None else cost for cost in costs])
+    reached = sum(row is not None for row in rows)
+    measured = any(row.get(metric) is not None for run in group.runs for row in run.history)
+    text = f"{reached} of {group.size}" if measured and reached < group.size else ""
+    return sample._replace(text=text)
 
 
 def get_metric_direction(metric: str, groups: Sequence[Group] = ()) -> int:
@@ -202,7 +204,7 @@ def _summarize_values(group: Group, values: Sequence[float]) -> MetricSample:
         _compute_test_train_ratio(group.runs),
         text="diverged" if diverged and isnan(average) else "",
         is_rankable=not diverged and not is_unfinished(group.runs[0]),
-        has_grown_loss=any(map(has_grown_loss, group.runs)),
+        caveats=list_caveats(group),
     )
 
 

@@ -124,11 +124,13 @@ class Series(NamedTuple):
             unless the runs have a cost budget.
         mean: Means over the seeds.
         deviation: Sample standard deviations; empty for a single seed.
+        has_diverged: Whether the curve ends because a run diverged.
     """
 
     x: list[float]
     mean: list[float]
     deviation: list[float]
+    has_diverged: bool = False
 
 
 def compute_learning_curve(group: Group, metric: str, axis: Axis) -> Series:
@@ -158,14 +160,15 @@ def compute_learning_curve(group: Group, metric: str, axis: Axis) -> Series:
     with np.errstate(invalid="ignore"):
         mean = values[:, :, 1].mean(axis=0)
         deviation = values[:, :, 1].std(axis=0, ddof=1).tolist() if group.size > 1 else []
-    return Series(_average_x_coordinates(values[:, :, 0], is_active), mean.tolist(), deviation)
+    x = _average_x_coordinates(values[:, :, 0], is_active)
+    return Series(x, mean.tolist(), deviation, any(run.diverged for run in group.runs))
 
 
 def scale_series(curve: Series, factor: float) -> Series:
     """Return a curve whose means and deviations are multiplied by a factor."""
     means = [factor * value for value in curve.mean]
     deviations = [factor * value for value in curve.deviation]
-    return Series(curve.x, means, deviations)
+    return curve._replace(mean=means, deviation=deviations)
 
 
 def _average_x_coordinates(x: FloatArray, is_active: NDArray[np.bool_]) -> list[float]:

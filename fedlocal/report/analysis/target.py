@@ -10,7 +10,9 @@ from typing import Any
 import pandas as pd
 
 from fedlocal.report.analysis.budgets import has_ended_far_from_budget
+from fedlocal.report.analysis.caveats import CAVEATS, format_caveat_names, list_caveats
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
+from fedlocal.report.analysis.run_clocks import compute_download_seconds
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.overrides import get_run_setting_text
 from fedlocal.report.runs import FinishedRun, Group
@@ -109,6 +111,13 @@ def has_missed_goal(run: FinishedRun) -> bool:
     return find_first_row_at_target(run, get_run_setting_text(run, "goal.metric"), target) is None
 
 
+def has_stopped_at_target(run: FinishedRun) -> bool:
+    """Return whether a run ended because it had reached the target of a metric."""
+    has_reached_goal = run.summary.get("rounds_to_target") is not None
+    is_budget = get_run_setting_text(run, "goal.metric") in COST_FIELDS
+    return has_reached_goal and not is_budget and get_run_setting_text(run, "goal.stop") == "true"
+
+
 def validate_target_accuracy(target: float) -> float:
     """Validate a target accuracy and return it.
 
@@ -129,9 +138,12 @@ def tabulate_target_costs(groups: list[Group], target: float) -> pd.DataFrame:
     all runs reach it.
     """
     metric = get_target_metric(target, groups)
-    return pd.DataFrame(
-        [_build_cost_to_target_row(group, metric, target) for group in groups], dtype=object
-    )
+    rows = [_build_cost_to_target_row(group, metric, target) for group in groups]
+    downloads = [[*map(compute_download_seconds, group.runs)] for group in groups]
+    if any(map(any, downloads)):
+        for row, seconds in zip(rows, downloads, strict=True):
+            row |= compute_column_statistics({"copies_seconds": seconds})
+    return pd.DataFrame(rows, dtype=object)
 
 
 def _build_cost_to_target_row(group: Group, metric: str, target: float) -> Row:
@@ -141,14 +153,14 @@ def _build_cost_to_target_row(group: Group, metric: str, target: float) -> Row:
     and standard deviations of rounds, steps, bytes and seconds are None unless all runs reached it.
     """
     rows = [
-        row
+        (run, row)
         for run in group.runs
         if (row := find_first_row_at_target(run, metric, target)) is not None
     ]
     # Averaging only the seeds that reach the target would favor a method that often misses it.
     counted = rows if len(rows) == group.size else []
     costs = compute_column_statistics(
-        {key: [cost(row) for row in counted] for key, cost in COST_READERS.items()}
+        {key: [read_cost(run, row, key) for run, row in counted] for key in COST_READERS}
     )
     # The number of rounds may be a setting, too.
     settings = {
@@ -158,7 +170,8 @@ def _build_cost_to_target_row(group: Group, metric: str, target: float) -> Row:
     reached = len(rows) if measured else None
     if isinstance(target, MetricTarget):
         settings["target metric"] = metric
-    return {**settings, "target": float(target), "n": group.size, "reached": reached} | costs
+    counts = {"target": float(target), "n": group.size, "reached": reached}
+    return settings | counts | costs | {CAVEATS: format_caveat_names(list_caveats(group))}
 
 
 def find_first_row_at_target(run: FinishedRun, metric: str, target: float) -> Row | None:
@@ -171,6 +184,14 @@ def find_first_row_at_target(run: FinishedRun, metric: str, target: float) -> Ro
     evaluated = (row for row in run.history if row.get(metric) is not None)
     sign = target.sign if isinstance(target, MetricTarget) else 1
     return next((row for row in evaluated if sign * row[metric] >= sign * target), None)
+
+
+def read_cost(run: FinishedRun, row: Row | None, key: str) -> float | None:
+    """Return a cost of `COST_READERS` up to a row, if any. Seconds include the run's download."""
+    cost = None if row is None else COST_READERS[key](row)
+    if cost is None or key != "seconds":
+        return cost
+    return cost + (compute_download_seconds(run) or 0)
 
 
 def _find_lowest_peak_accuracy(group: Group, metric: str) -> float | None:

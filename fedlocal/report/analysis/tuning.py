@@ -1,39 +1,53 @@
-"""`--best KEY`: report each method at its best hyperparameter value on the validation set."""
+"""Choose hyperparameters for `tune=` and `--best`, and show each method at its chosen values."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import cache
 from math import isfinite
+from pathlib import Path
+from statistics import fmean
 from typing import NamedTuple
 
-import numpy as np
-
+from fedlocal.config.overrides import is_under_any_key
 from fedlocal.report.analysis.budgets import has_ended_far_from_budget
+from fedlocal.report.analysis.caveats import Caveat
 from fedlocal.report.analysis.comparable import HIDDEN_METRICS
 from fedlocal.report.analysis.comparison_keys import Settings, get_row_values
 from fedlocal.report.analysis.final_metrics import explain_unknown_direction, get_metric_direction
 from fedlocal.report.analysis.series import collect_result_display_names, get_last_value
-from fedlocal.report.overrides import build_labels_from_settings
+from fedlocal.report.analysis.target import (
+    MetricTarget,
+    find_common_metric_target,
+    find_first_row_at_target,
+    get_target_metric,
+    has_stopped_at_target,
+    read_cost,
+)
+from fedlocal.report.analysis.unequal import abridge_list
+from fedlocal.report.choices import Choice, Criterion, Trial, load_tuning_record
+from fedlocal.report.overrides import build_labels_from_settings, get_run_setting_text
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.groups import select_finished_groups
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
-from fedlocal.utils.escaping import is_number
 
 DEFAULT_SELECTION_METRICS = ("validation_accuracy", "validation_loss")
+# Runs at their chosen values, with the choice that led to them.
+_Chosen = tuple[Group, Choice]
 
 
 class TuningResult(NamedTuple):
-    """The result of selecting the best hyperparameter values for each method and condition.
+    """The groups of a report at their chosen values.
 
     Attributes:
-        groups: The selected groups, without the tuned keys in their settings.
+        groups: The groups, without the tuned keys in their settings.
         best_values: The values of these keys for each group; several where folds chose differently.
-        metric: Metric by which the values were selected.
-        notes: Caveats for the report, such as a best value at the edge of the searched range.
+        choices: The choices of each group: one, or one for each fold.
+        has_fresh_seeds: Whether other runs than those of the groups have decided.
     """
 
     groups: list[Group]
     best_values: list[Settings]
-    metric: str
-    notes: list[str]
+    choices: list[list[Choice]]
+    has_fresh_seeds: bool
 
     @property
     def groups_with_best_values(self) -> list[Group]:
@@ -41,28 +55,79 @@ class TuningResult(NamedTuple):
         pairs = zip(self.groups, self.best_values, strict=True)
         return [group._replace(settings=group.settings | chosen) for group, chosen in pairs]
 
+    @property
+    def criteria(self) -> list[Criterion]:
+        """The distinct criteria of the choices."""
+        found = (one.criterion for choices in self.choices for one in choices)
+        return [*dict.fromkeys(one for one in found if one)]
 
-def select_best_hyperparameters(
-    groups: list[Group], keys: Sequence[str], tuning_metric: str | None = None
-) -> TuningResult:
-    """Select the hyperparameter values with the best final metric, averaged over seeds.
+    @property
+    def notes(self) -> list[str]:
+        """Notes on values at the edge of their grid, and on a metric that biases the choice."""
+        edges = dict.fromkeys(
+            f"{group.label}: {key}={choice.best.values[key]}"
+            for group, choices in zip(self.groups, self.choices, strict=True)
+            for choice in choices
+            for key in choice.edge_keys
+        )
+        listed = abridge_list([*edges])
+        notes = [f"the best value is at the edge of the searched range for {listed}"] * bool(edges)
+        decays = [key for key in self.best_values[0] if key.endswith((".l2", ".weight_decay"))]
+        for metric in dict.fromkeys(one.metric for one in self.criteria):
+            if is_test_metric(metric) and not self.has_fresh_seeds:
+                notes.append(
+                    f"--by {metric} selects on test examples, so the test results are"
+                    " optimistically biased"
+                )
+            if decays and metric.endswith(TRAIN_OBJECTIVE):
+                notes.append(
+                    f"--by {metric} includes the L2 term, so it favors a small {decays[0]}; select"
+                    " on a validation set"
+                )
+        return notes
 
-    The selection is separate for each combination of the other settings. It is also separate for
-    each cross-validation fold, whose test examples are validation examples of other folds. Values
-    with a diverged run rank last, after those with a run that ended far from its cost budget.
+
+def compare_candidates(candidates: Sequence[Group], metric: str | None = None) -> Choice:
+    """Return the results of the candidates of one cell, over the seeds that they have in common.
 
     Args:
-        groups: One group of runs for each configuration; unfinished runs are left out.
-        keys: The config keys of the hyperparameters to tune.
-        tuning_metric: The metric to optimize; by default the validation accuracy, or else the
-            validation loss.
+        candidates: The finished runs of each candidate, with the tuned keys as their settings.
+        metric: The metric that decides. The default is that of the target at which the runs stop,
+            or else the validation accuracy, or else the validation loss.
 
     Raises:
-        ValueError: A key does not vary, a run lacks the metric, or none is finished.
+        ValueError: A run lacks the metric, or it is unknown whether larger values are better.
     """
-    notes = ["--best leaves out the unfinished runs"] * (
-        len(select_finished_groups(groups)) < len(groups)
-    )
+    criterion = _choose_criterion([*candidates], metric)
+    common = set.intersection(*({run.seed for run in one.runs} for one in candidates))
+
+    def summarize(candidate: Group) -> Trial:
+        compared = [run for run in candidate.runs if run.seed in common or not common]
+        runs = [run for run in compared if not run.diverged]
+        if not runs:
+            return Trial(candidate.settings, diverged=len(compared))
+        return Trial(
+            candidate.settings,
+            fmean(_read_score(run, criterion) for run in runs),
+            _compute_seconds_to_target(runs, criterion),
+            len(compared) - len(runs),
+            not any(map(has_ended_far_from_budget, runs)),
+        )
+
+    return Choice([*map(summarize, candidates)], criterion)
+
+
+def select_best_hyperparameters(
+    groups: list[Group], keys: Sequence[str], metric: str | None = None
+) -> TuningResult:
+    """Keep the finished groups with the best values of `keys`, for `--best` and `--by`.
+
+    Each combination of the other settings has its own choice. So has each fold, whose test examples
+    are validation examples of other folds.
+
+    Raises:
+        ValueError: A key does not vary, or the runs cannot decide.
+    """
     if not (groups := select_finished_groups(groups)):
         raise ValueError("--best chooses among finished runs, and there is none")
     varied = [key for key in groups[0].settings if len({one.settings[key] for one in groups}) > 1]
@@ -70,48 +135,43 @@ def select_best_hyperparameters(
         raise ValueError(
             f"--best must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
         )
-    tuning_metric = _choose_tuning_metric(groups, tuning_metric)
     others = [key for key in groups[0].settings if key not in keys]
-    candidate_sets: dict[tuple[str, ...], list[Group]] = {}
+    cells = dict[tuple[tuple[str, ...], int], list[Group]]()
     for group in groups:
-        candidate_sets.setdefault(get_row_values(group.settings, others), []).append(group)
-    rows = [dict(zip(others, values, strict=True)) for values in candidate_sets]
-    tuned = TuningResult([], [], tuning_metric, notes)
-    edges = list[str]()
-    for label, row, candidates in zip(
-        build_labels_from_settings(rows), rows, candidate_sets.values(), strict=True
-    ):
-        folds = sorted({run.repeat.fold for group in candidates for run in group.runs})
-        best = {fold: _select_best_group(candidates, fold, tuning_metric) for fold in folds}
-        runs = [run for fold, group in best.items() for run in _select_runs_of_fold(group, fold)]
-        tuned.groups.append(Group(label, row, (*sorted(runs, key=lambda run: run.repeat),)))
-        values = {key: dict.fromkeys(one.settings[key] for one in best.values()) for key in keys}
-        tuned.best_values.append(
-            {key: " or ".join(best_values) for key, best_values in values.items()}
-        )
-        edges += [
-            f"{label}: {key}={end}"
-            for key in keys
-            if (end := _find_best_value_at_grid_edge(candidates, key, [*values[key]]))
-        ]
-    if edges:
-        if len(edges) > 3:
-            edges[3:] = [f"and {len(edges) - 3} more"]
-        tuned.notes.append(
-            f"the best value is at the edge of the searched range for {'; '.join(edges)}"
-        )
-    if is_test_metric(tuning_metric):
-        tuned.notes.append(
-            f"--by {tuning_metric} selects on test examples, so the test results are optimistically"
-            " biased"
-        )
-    decays = [key for key in keys if key.rpartition(".")[2] in ("l2", "weight_decay")]
-    if decays and tuning_metric.endswith(TRAIN_OBJECTIVE):
-        tuned.notes.append(
-            f"--by {tuning_metric} includes the L2 term, so it favors a small {decays[0]}; select"
-            " on a validation set"
-        )
-    return tuned
+        _check_has_not_stopped_on_test_data(group, keys)
+        for fold in sorted({run.repeat.fold for run in group.runs}):
+            part = group._replace(runs=tuple(one for one in group.runs if one.repeat.fold == fold))
+            cells.setdefault((get_row_values(group.settings, others), fold), []).append(part)
+    chosen = list[_Chosen]()
+    for parts in cells.values():
+        tried = [one._replace(settings={key: one.settings[key] for key in keys}) for one in parts]
+        choice = compare_candidates(tried, metric)
+        chosen.append((parts[choice.trials.index(choice.best)], choice))
+    return _merge_chosen_groups(chosen, keys, has_fresh_seeds=False)
+
+
+def read_stored_tuning(groups: list[Group]) -> TuningResult | None:
+    """Return the groups with their choices, if all are final runs of sweeps with `tune=`."""
+
+    @cache
+    def read_record(sweep_folder: Path) -> tuple[Sequence[str], Mapping[str, Choice]]:
+        record = load_tuning_record(sweep_folder)
+        return (record.keys, record.index_choices()) if record else ((), {})
+
+    chosen = list[_Chosen]()
+    tuned = dict[str, None]()
+    for group in groups:
+        for run in group.runs:
+            keys, choices = read_record(run.folder.parent)
+            if run.folder.name not in choices:
+                return None
+            chosen.append((group._replace(runs=(run,)), choices[run.folder.name]))
+            tuned |= dict.fromkeys(keys)
+    keys = [key for key in groups[0].settings if is_under_any_key(key, [*tuned])]
+    result = _merge_chosen_groups(chosen, keys, has_fresh_seeds=True)
+    # Two sweeps may have the same cell and seed.
+    is_distinct = all(len({run.repeat for run in one.runs}) == one.size for one in result.groups)
+    return result if keys and is_distinct else None
 
 
 def is_test_metric(metric: str) -> bool:
@@ -119,88 +179,96 @@ def is_test_metric(metric: str) -> bool:
     return "test_" in metric or "client_" in metric
 
 
-def _choose_tuning_metric(groups: list[Group], requested_metric: str | None) -> str:
-    """Return the metric to tune on: `requested_metric`, or by default a validation metric.
+def list_choice_caveats(choice: Choice) -> list[Caveat]:
+    """Return the caveats that a choice gives to its results."""
+    has_diverged = choice.is_decided_by_divergence or choice.best.diverged > 0
+    return [Caveat.GRID_EDGE] * bool(choice.edge_keys) + [Caveat.TUNING_DIVERGED] * has_diverged
 
-    Raises:
-        ValueError: A run lacks the metric, or it is unknown whether larger values are better.
-    """
-    metrics = collect_result_display_names(groups)
-    requested_metric = requested_metric or next(
-        (key for key in DEFAULT_SELECTION_METRICS if key in metrics), DEFAULT_SELECTION_METRICS[0]
-    )
-    lacking = [
-        run.label
-        for group in groups
-        for run in group.runs
-        if not run.diverged and not isfinite(_get_tuning_metric_value(run, requested_metric))
-    ]
-    if lacking and requested_metric.startswith("validation_"):
+
+def _merge_chosen_groups(
+    chosen: Sequence[_Chosen], keys: Sequence[str], has_fresh_seeds: bool
+) -> TuningResult:
+    """Join the runs whose settings differ only in the tuned `keys`."""
+    others = [key for key in chosen[0][0].settings if key not in keys]
+    cells = dict[tuple[str, ...], list[_Chosen]]()
+    for part, choice in chosen:
+        cells.setdefault(get_row_values(part.settings, others), []).append((part, choice))
+    rows = [dict(zip(others, values, strict=True)) for values in cells]
+    result = TuningResult([], [], [], has_fresh_seeds)
+    for label, row, cell in zip(
+        build_labels_from_settings(rows), rows, cells.values(), strict=True
+    ):
+        runs = sorted((run for part, _ in cell for run in part.runs), key=lambda run: run.repeat)
+        choices = [*{id(choice): choice for _, choice in cell}.values()]
+        caveats = (one for choice in choices for one in list_choice_caveats(choice))
+        values = {key: dict.fromkeys(part.settings[key] for part, _ in cell) for key in keys}
+        result.groups.append(Group(label, row, (*runs,), (*caveats,)))
+        result.best_values.append({key: " or ".join(texts) for key, texts in values.items()})
+        result.choices.append(choices)
+    return result
+
+
+def _check_has_not_stopped_on_test_data(group: Group, keys: Sequence[str]) -> None:
+    for run in filter(has_stopped_at_target, group.runs):
+        if is_test_metric(metric := get_run_setting_text(run, "goal.metric") or "test_accuracy"):
+            tune = keys[0] if len(keys) == 1 else f"[{','.join(keys)}]"
+            raise ValueError(
+                f"--best cannot choose, because test examples have decided where run {run.label}"
+                f" ended, at its target of {metric}. Add tune={tune} to the sweep's command, which"
+                " chooses on validation data"
+            )
+
+
+def _choose_criterion(candidates: list[Group], requested: str | None) -> Criterion:
+    runs = [run for one in candidates for run in one.runs]
+    stops = all(get_run_setting_text(run, "goal.stop") == "true" for run in runs)
+    goal = find_common_metric_target(candidates) if stops else None
+    if goal is not None:
+        metric = get_target_metric(goal, candidates)
+        if metric == requested or (requested is None and not is_test_metric(metric)):
+            return Criterion(metric, getattr(goal, "sign", 1), float(goal))
+    metrics = collect_result_display_names(candidates)
+    hidden = {
+        key for run in runs for key, one in run.summary.get(HIDDEN_METRICS, {}).items() if one
+    }
+    usual = [key for key in DEFAULT_SELECTION_METRICS if key in metrics or key in hidden]
+    metric = requested or (usual or DEFAULT_SELECTION_METRICS)[0]
+    criterion = Criterion(metric, get_metric_direction(metric, candidates))
+    lacking = [run for run in runs if not (run.diverged or isfinite(_read_score(run, criterion)))]
+    if lacking and metric.startswith("validation_"):
         raise ValueError(
-            f"--by {requested_metric}: run {lacking[0]} has none; dataset.validation_fraction=0.1"
-            " gives runs a validation set"
+            f"--by {metric}: run {lacking[0].label} has none; dataset.validation_fraction=0.1 gives"
+            " runs a validation set"
         )
-    if lacking or not get_metric_direction(requested_metric, groups):
-        usable = ", ".join(key for key in metrics if get_metric_direction(key, groups))
+    if lacking or not criterion.sign:
+        usable = ", ".join(key for key in metrics if get_metric_direction(key, candidates))
         raise ValueError(
             "--by must be a metric that all runs have and for which higher or lower is better,"
-            f" {usable}; got {requested_metric}"
-            + f". {explain_unknown_direction(requested_metric)}"
-            * (not lacking)
+            f" {usable}; got {metric}" + f". {explain_unknown_direction(metric)}" * (not lacking)
         )
-    return requested_metric
+    return criterion
 
 
-def _select_best_group(groups: list[Group], fold: int, metric: str) -> Group:
-    """Return the group of runs with the best mean final `metric` in one cross-validation fold.
+def _read_score(run: FinishedRun, criterion: Criterion) -> float:
+    """Return a run's final metric, or with a target its best one.
 
-    The mean covers the seeds that all groups share, or all seeds if they share none. Groups with a
-    diverged run rank last, after those with a run that ended far from its cost budget.
+    This also finds the validation metrics of personalized runs, which reports hide.
     """
-    candidates = [(group, runs) for group in groups if (runs := _select_runs_of_fold(group, fold))]
-    common_seeds = set.intersection(*({run.seed for run in runs} for _, runs in candidates))
-
-    def rank_runs(runs: list[FinishedRun]) -> tuple[bool, bool, float]:
-        """Return the sort key (none diverged, all ended near the budget, signed mean metric)."""
-        if any(run.diverged for run in runs):
-            return False, False, 0.0
-        values = [
-            _get_tuning_metric_value(run, metric)
-            for run in runs
-            if run.seed in common_seeds or not common_seeds
-        ]
-        is_near_budget = not any(map(has_ended_far_from_budget, runs))
-        return True, is_near_budget, get_metric_direction(metric, groups) * float(np.mean(values))
-
-    return max(candidates, key=lambda rival: rank_runs(rival[1]))[0]
-
-
-def _get_tuning_metric_value(run: FinishedRun, metric: str) -> float:
-    """Return a run's final value of the metric by which hyperparameters are tuned.
-
-    This also finds the validation metrics of personalized runs, which reports hide from
-    comparisons.
-    """
+    metric, sign, target = criterion
+    scores = [row.get(metric) for row in run.history] if target is not None else []
+    if finite := [one for one in scores if one is not None and isfinite(one)]:
+        return sign * max(sign * one for one in finite)
     hidden = run.summary.get(HIDDEN_METRICS, {}).get(metric)
     return get_last_value(run, metric) if hidden is None else hidden
 
 
-def _select_runs_of_fold(group: Group, fold: int) -> list[FinishedRun]:
-    """Return the runs of a group that belong to one cross-validation fold."""
-    return [run for run in group.runs if run.repeat.fold == fold]
-
-
-def _find_best_value_at_grid_edge(groups: list[Group], key: str, best_values: list[str]) -> str:
-    """Return a hyperparameter's best value if it is the smallest or largest one tried; else "".
-
-    Args:
-        groups: One group of runs for each configuration that was tried.
-        key: The hyperparameter's config key. Its values must be numbers, or the result is "".
-        best_values: The distinct best values over the cross-validation folds; several give "".
-    """
-    tried = {group.settings[key] for group in groups}
-    if len(tried) < 2 or len(best_values) > 1 or not all(map(is_number, tried)):
-        return ""
-    return (
-        best_values[0] if best_values[0] in (min(tried, key=float), max(tried, key=float)) else ""
+def _compute_seconds_to_target(runs: Sequence[FinishedRun], criterion: Criterion) -> float | None:
+    metric, sign, value = criterion
+    if value is None:
+        return None
+    target = MetricTarget.from_metric(value, metric, sign)
+    costs = (
+        read_cost(run, find_first_row_at_target(run, metric, target), "seconds") for run in runs
     )
+    seconds = [one for one in costs if one is not None]
+    return fmean(seconds) if len(seconds) == len(runs) else None

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fedlocal.report.analysis.caveats import Caveat
 from fedlocal.report.runs import Repeat
 from fedlocal.utils.arrays import FloatArray
 
@@ -36,7 +37,7 @@ class MetricSample(NamedTuple):
         is_rankable: Whether the result may be marked as the best. False for diverged or unfinished
             runs, whose cost is misleadingly low, and for final metrics that were measured far from
             the budget at which the runs are compared.
-        has_grown_loss: Whether a run ended far above its first loss.
+        caveats: The caveats of the runs.
     """
 
     mean: float
@@ -46,7 +47,7 @@ class MetricSample(NamedTuple):
     test_train_ratio: float = 0.0
     text: str = ""
     is_rankable: bool = True
-    has_grown_loss: bool = False
+    caveats: Sequence[Caveat] = ()
 
 
 class Difference(NamedTuple):

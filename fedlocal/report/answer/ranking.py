@@ -4,7 +4,7 @@ from math import inf, isfinite
 from typing import NamedTuple
 
 from fedlocal.report.analysis.comparison_keys import ComparisonKeys, is_given_condition_key
-from fedlocal.report.analysis.final_metrics import FinalResults
+from fedlocal.report.analysis.final_metrics import summarize_cost
 from fedlocal.report.analysis.target import Row, find_first_row_at_target, get_target_metric
 from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.overrides import UNFINISHED, get_run_setting_text, is_unfinished
@@ -64,25 +64,26 @@ def rank_configurations(report: Report) -> Ranking:
         competing += report.tuning.best_values[0]
         for group, values in zip(report.groups, report.tuning.best_values, strict=True):
             own_settings[id(group.runs)] = group.settings | values
+    assert report.target is not None
+    metric = get_target_metric(report.target, report.groups)
     conditions = list[list[Entry]]()
     for block in ComparisonKeys([], given).group_by_condition(rows):
         condition = {key: rows[block[0]][key] for key in given}
         # A method that ignores a competing key, such as H, has one row.
         groups = {id(group.runs): group for group in (report.displayed_groups[at] for at in block)}
         entries = [
-            _build_entry(report, group._replace(settings=own_settings[key] | condition))
+            _build_entry(
+                group._replace(settings=own_settings[key] | condition), metric, report.target
+            )
             for key, group in groups.items()
         ]
         conditions.append(sorted(entries, key=_compute_sort_key))
     return Ranking(ComparisonKeys(competing, given), conditions)
 
 
-def _build_entry(report: Report, group: Group) -> Entry:
-    assert report.target is not None
-    metric = get_target_metric(report.target, report.groups)
-    rows = [find_first_row_at_target(run, metric, report.target) for run in group.runs]
-    seconds = FinalResults(report.groups, report.target).summarize_cost_to_target(group, "seconds")
-    return Entry(group, rows, seconds)
+def _build_entry(group: Group, metric: str, target: float) -> Entry:
+    rows = [find_first_row_at_target(run, metric, target) for run in group.runs]
+    return Entry(group, rows, summarize_cost(group, metric, target, "seconds"))
 
 
 def _compute_sort_key(entry: Entry) -> tuple[float, bool, float]:

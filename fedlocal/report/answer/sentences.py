@@ -1,17 +1,16 @@
 """Say which configuration of a condition is the fastest, and how certain that is."""
 
-from math import isclose, isnan
+from math import isclose, isnan, nan
 from statistics import fmean
 
 from fedlocal.report.analysis.series import describe_seeds_and_folds
-from fedlocal.report.analysis.target import Row
+from fedlocal.report.analysis.target import Row, has_stopped_at_target, read_cost
 from fedlocal.report.analysis.uncertainty import compare_paired, is_indistinguishable
 from fedlocal.report.answer.ranking import Entry
-from fedlocal.report.overrides import get_run_setting_text, is_unfinished
+from fedlocal.report.overrides import is_unfinished
 from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.tabular.tables import format_cell
-from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.utils.plurals import format_count
 
 
@@ -60,18 +59,12 @@ def _explain_missing_winner(entries: list[Entry]) -> str:
 
 def _warn_of_earlier_goals(entries: list[Entry]) -> list[str]:
     """Return a warning if runs missed the report's target after they had stopped at their own."""
-    count = sum(map(_has_stopped_at_goal, (run for one in entries for run in one.missed_runs)))
+    count = sum(map(has_stopped_at_target, (run for one in entries for run in one.missed_runs)))
     warning = (
         f"{format_count(count, 'run')} stopped at another goal.target before reaching this one; run"
         " the sweep with this target."
     )
     return [warning] * bool(count)
-
-
-def _has_stopped_at_goal(run: FinishedRun) -> bool:
-    has_reached_goal = run.summary.get("rounds_to_target") is not None
-    is_budget = get_run_setting_text(run, "goal.metric") in COST_FIELDS
-    return has_reached_goal and not is_budget and get_run_setting_text(run, "goal.stop") == "true"
 
 
 def _format_name(entry: Entry, keys: list[str], names: DisplayNames) -> str:
@@ -116,10 +109,8 @@ def _compute_earliest_seconds(entry: Entry, metric: str) -> float:
             position -= 1
         return run.history[position]
 
-    return fmean(
-        row["sim_seconds"]
-        for row in map(find_earliest_row, entry.group.runs, entry.rows, strict=False)
-    )
+    rows = zip(entry.group.runs, entry.rows, strict=True)
+    return fmean(read_cost(run, find_earliest_row(run, row), "seconds") or 0 for run, row in rows)
 
 
 def _has_ended_sooner(entry: Entry, winner: Entry) -> bool:
@@ -127,8 +118,8 @@ def _has_ended_sooner(entry: Entry, winner: Entry) -> bool:
     missed = entry.missed_runs
     if not missed or any(run.diverged or is_unfinished(run) for run in missed):
         return False
-    if any(map(_has_stopped_at_goal, missed)):
+    if any(map(has_stopped_at_target, missed)):
         return False
     rows = zip(entry.group.runs, entry.rows, strict=True)
-    seconds = [(row or run.history[-1])["sim_seconds"] for run, row in rows]
-    return None not in seconds and fmean(seconds) < winner.seconds.mean
+    costs = (read_cost(run, row or run.history[-1], "seconds") for run, row in rows)
+    return fmean(nan if one is None else one for one in costs) < winner.seconds.mean

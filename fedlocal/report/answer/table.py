@@ -1,15 +1,21 @@
 """The ranking as a table with its sentences, for the terminal, target.md and report.html."""
 
+from statistics import fmean
 from typing import NamedTuple
 
-from fedlocal.report.analysis.final_metrics import FinalResults
+from fedlocal.report.analysis.final_metrics import summarize_cost
+from fedlocal.report.analysis.run_clocks import (
+    compute_download_seconds,
+    describe_clock,
+    describe_downloads,
+)
 from fedlocal.report.analysis.series import describe_seeds_and_folds
 from fedlocal.report.analysis.target import get_target_metric
-from fedlocal.report.answer.clock_note import describe_clock
 from fedlocal.report.answer.ranking import Entry, Ranking, rank_configurations
 from fedlocal.report.answer.sentences import describe_outcome
 from fedlocal.report.printing import DisplayNames
 from fedlocal.report.report import Report
+from fedlocal.report.tabular.chosen_values import describe_tuning
 from fedlocal.report.tabular.paper_table import (
     Column,
     PaperTable,
@@ -19,7 +25,7 @@ from fedlocal.report.tabular.paper_table import (
     choose_heading_and_unit,
     explain_deviations,
 )
-from fedlocal.report.tabular.ranking import explain_daggers
+from fedlocal.report.tabular.ranking import explain_marks
 from fedlocal.report.tabular.tables import format_cell
 
 # Significant digits of the seconds, which show the order also where the deviations are large.
@@ -84,7 +90,9 @@ def _tabulate_ranking(report: Report, ranking: Ranking) -> PaperTable:
     notes = explain_deviations(table.texts, repeats) if has_times else []
     if table.is_bold.any(axis=None):
         notes.append(f"Bold: the fastest{' of each condition' * (len(blocks) > 1)}.")
-    notes += explain_daggers(table.texts)
+    notes += explain_marks(table.texts) + describe_downloads(report.runs) * has_times
+    if report.tuning is not None:
+        notes += describe_tuning(report.tuning, names)
     return table._replace(notes=notes, result_column_count=len(results))
 
 
@@ -97,12 +105,17 @@ def _build_seconds_column(
 
 
 def _build_cost_columns(report: Report, entries: list[Entry]) -> list[Column]:
-    """Build the columns of rounds and bytes, which are not ranked."""
-    finals = FinalResults(report.groups, report.target)
+    """Build the columns of the time for copies, of rounds and of bytes, which are not ranked."""
+    assert report.target is not None
+    column = get_target_metric(report.target, report.groups)
     columns = list[Column]()
+    downloads = [fmean(compute_download_seconds(x) or 0 for x in one.group.runs) for one in entries]
+    if any(downloads):
+        texts = [*map(format_cell, downloads)]
+        columns.append(Column("of which copies", texts, [False] * len(texts)))
     for cost, metric in (("rounds", "rounds"), ("bytes", "bytes_to_target")):
-        samples = [finals.summarize_cost_to_target(entry.group, cost) for entry in entries]
-        samples = [one._replace(text="", has_grown_loss=False) for one in samples]
+        samples = [summarize_cost(entry.group, column, report.target, cost) for entry in entries]
+        samples = [one._replace(text="", caveats=()) for one in samples]
         heading, size = choose_heading_and_unit(metric, samples, report.figure_options.names)
         unit = heading.removesuffix(" to target"), size
         columns.append(build_result_column(unit, 0, samples, [], is_cost=True))

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from itertools import pairwise
-from math import ceil, isfinite, log10
+from math import ceil, inf, isfinite, log10
 from typing import Any
 
 from fedlocal.report.analysis.series import Series
@@ -15,20 +15,45 @@ SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 
 def limit_loss_axis(plot: Any, curves: Sequence[Series]) -> None:
-    """Fit the y range of a loss plot to the curves that have not diverged.
+    """Fit the y range of a loss plot to the curves that have not diverged."""
+    if limits := find_loss_range(curves):
+        plot.dataLim.intervaly = limits
 
-    A curve has diverged if its last loss exceeds both 100 and 100 times the smallest initial loss
-    of all curves. The range is unchanged if all curves or none have diverged.
+
+def find_loss_range(curves: Sequence[Series]) -> tuple[float, float] | None:
+    """Return the range of the curves that have not diverged; None if all or none have.
+
+    A curve also counts as diverged if its last loss exceeds both 100 and 100 times the smallest
+    initial loss of all curves.
     """
     edges = [zip(one.mean, *compute_band_edges(one), strict=True) for one in curves]
-    lines = [points for one in edges if (points := [p for p in one if isfinite(p[0])])]
-    highest = DIVERGENCE_RATIO * max(1.0, min((points[0][0] for points in lines), default=1.0))
-    in_view = [point for points in lines if points[-1][0] <= highest for point in points]
-    if in_view and any(points[-1][0] > highest for points in lines):
-        plot.dataLim.intervaly = (
-            min(low for _, low, _ in in_view),
-            max(high for *_, high in in_view),
-        )
+    finite = [[point for point in one if isfinite(point[0])] for one in edges]
+    lines = [(curve, points) for curve, points in zip(curves, finite, strict=True) if points]
+    highest = DIVERGENCE_RATIO * max(1.0, min((points[0][0] for _, points in lines), default=1.0))
+    kept = [
+        points for curve, points in lines if points[-1][0] <= highest and not curve.has_diverged
+    ]
+    if not kept or len(kept) == len(lines):
+        return None
+    in_view = [point for points in kept for point in points]
+    return min(low for _, low, _ in in_view), max(high for *_, high in in_view)
+
+
+def find_divergence_point(curve: Series, highest: float = inf) -> tuple[float, float] | None:
+    """Return the last point of a diverged curve, lowered to `highest`; None for other curves."""
+    points = [(x, y) for x, y in zip(curve.x, curve.mean, strict=True) if isfinite(y)]
+    if not (curve.has_diverged and points):
+        return None
+    # The mark belongs where the line leaves the plot for good.
+    shown = [at for at, (_, y) in enumerate(points) if y <= highest]
+    x, y = points[min(shown[-1] + 1, len(points) - 1) if shown else 0]
+    return x, min(y, highest)
+
+
+def mark_divergence(plot: Any, curve: Series, color: str) -> None:
+    """Draw a cross at the end of a diverged curve, after the plot has got its limits."""
+    if point := find_divergence_point(curve, plot.dataLim.y1):
+        plot.scatter(*point, s=45, marker="X", color=color, edgecolors="black", lw=0.5, zorder=5)
 
 
 def is_line_above_y_range(line: Any) -> bool:

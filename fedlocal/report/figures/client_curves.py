@@ -8,9 +8,15 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from fedlocal.report.figures.lines import COLOR_COUNT, add_legend, choose_line_style, save_png
+from fedlocal.report.figures.lines import (
+    COLOR_COUNT,
+    DEFAULT_FIGURE_OPTIONS,
+    FigureOptions,
+    add_legend,
+    choose_line_style,
+    save_png,
+)
 from fedlocal.report.overrides import describe_prevailing_settings
-from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.runs import Group
 from fedlocal.rounds.score_columns import FILE_UNITS_SUFFIX
 from fedlocal.utils.arrays import FloatArray
@@ -29,7 +35,7 @@ def has_client_scores(groups: list[Group]) -> bool:
 
 
 def draw_client_metric_cdf(
-    groups: list[Group], path: Path, names: DisplayNames = DEFAULT_NAMES
+    groups: list[Group], path: Path, options: FigureOptions = DEFAULT_FIGURE_OPTIONS
 ) -> None:
     """Save a PNG with the cumulative distribution of the clients' test accuracy, error or loss.
 
@@ -38,7 +44,10 @@ def draw_client_metric_cdf(
     """
     from matplotlib.figure import Figure
 
+    names = options.names
+    colors = options.palette.choose_colors([group.settings for group in groups])
     groups = names.relabel_groups(groups)
+    color_by_label = dict(zip((group.label for group in groups), colors, strict=True))
     tables = [(group, _read_group_client_metrics(group)) for group in groups]
     tables = [(group, table) for group, table in tables if len(table)]
     available = (
@@ -61,9 +70,9 @@ def draw_client_metric_cdf(
     figure = Figure(figsize=(6.0, 4.0), layout="constrained")
     plot: Any = figure.subplots()
     # A group's fine-tuned line has the same color and a different dash pattern.
-    tuned_offset = COLOR_COUNT * ceil(len(tables) / COLOR_COUNT)
+    tuned_offset = COLOR_COUNT * ceil((max(colors) + 1) / COLOR_COUNT)
     lines: dict[str, Any] = {}
-    for number, (group, table) in enumerate(tables):
+    for group, table in tables:
         kinds = {
             column: (group.label, 0),
             TUNED_PREFIX + column: (f"{group.label}, fine-tuned", tuned_offset),
@@ -72,7 +81,7 @@ def draw_client_metric_cdf(
             values = names.get_display_factor(column) * _get_defined_values(table, name)
             if len(values):
                 curve = compute_ecdf(values, column != "accuracy")
-                style = choose_line_style(number + style_offset)
+                style = choose_line_style(color_by_label[group.label] + style_offset)
                 (lines[label],) = plot.step(*curve, where="post", **style)
     plot.axhline(WORST_DECILE, color="grey", linestyle=":", linewidth=1)
     label = names.add_unit(column, f"{column.replace('_', ' ')} on a client's own test examples")

@@ -20,6 +20,7 @@ from fedlocal.report.figures.axes import (
     compute_band_edges,
     is_line_above_y_range,
     limit_loss_axis,
+    mark_divergence,
     set_axis_scale_and_ticks,
 )
 from fedlocal.report.figures.lines import (
@@ -28,6 +29,7 @@ from fedlocal.report.figures.lines import (
     FigureStyles,
     add_style_legend,
     assign_line_styles,
+    describe_crosses,
     save_png,
 )
 from fedlocal.report.figures.panels import render_figure
@@ -63,6 +65,7 @@ def draw_training_curves(
         return
     figure = Figure(figsize=(PLOT_WIDTH * len(AXES), PLOT_HEIGHT * len(metrics) + 0.6))
     grid: Any = figure.subplots(len(metrics), len(AXES), squeeze=False, sharex="col", sharey="row")
+    curves = list[Series]()
     for plots, key in zip(grid, metrics, strict=True):
         plots[0].set_ylabel(options.names.add_unit(key, metric_names[key]))
         factor = options.names.get_display_factor(key)
@@ -79,7 +82,8 @@ def draw_training_curves(
         plot.set_xlabel(names.apply_time_kind(axis.label))
     lines = zip(styles.line_styles, grid[0][0].get_lines(), strict=True)
     is_visible = {style: not is_line_above_y_range(line) for style, line in lines}
-    legend_height = add_style_legend(figure, styles, is_visible, describe_error_bands(groups))
+    note = "; ".join(filter(None, [describe_error_bands(groups), describe_crosses(curves)]))
+    legend_height = add_style_legend(figure, styles, is_visible, note)
     figure.subplots_adjust(
         **_compute_margins(figure, left=0.95, right=0.15, top=0.1, bottom=0.55 + legend_height)
     )
@@ -130,3 +134,5 @@ def _draw_series(plot: Any, curves: list[Series], styles: FigureStyles, metric: 
         set_axis_scale_and_ticks(
             plot, "y", [value for curve in curves for value in curve.mean], 3, PLOT_HEIGHT - 0.3
         )
+    for style, curve in zip(styles.line_styles, curves, strict=True):
+        mark_divergence(plot, curve, styles.get_color(style))

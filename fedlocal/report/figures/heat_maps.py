@@ -5,6 +5,7 @@ from math import ceil, isfinite, isnan
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fedlocal.report.analysis.caveats import format_marks, list_caveats
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
 from fedlocal.report.analysis.comparison_keys import find_per_method_keys, get_row_values
 from fedlocal.report.figures.lines import save_png, wrap_label
@@ -12,6 +13,7 @@ from fedlocal.report.overrides import shorten_keys
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.runs import Group
 from fedlocal.report.selection.groups import list_varied_settings
+from fedlocal.report.tabular.ranking import append_marks
 from fedlocal.report.tabular.tables import compute_column_statistics, get_final_metric
 
 # Default keys of the rows and columns, if both vary.
@@ -103,7 +105,7 @@ def build_heat_maps(
     key_names = names.format_keys(keys)
     row_labels = [names.format_value(keys[0], value) for value in rows]
     column_labels = [names.format_value(keys[1], value) for value in columns]
-    per_method = ", ".join(shorten_keys(_find_per_cell_keys(groups, keys)).values())
+    per_cell = shorten_keys(_find_per_cell_keys(groups, keys))
     maps: list[HeatMap] = []
     for title in dict.fromkeys(titles):
         map_groups = [group for group, other in zip(groups, titles, strict=True) if other == title]
@@ -112,6 +114,8 @@ def build_heat_maps(
             for one in map_groups
         }
         cells = [[cell_by_values.get((row, column)) for column in columns] for row in rows]
+        used = (name for key, name in per_cell.items() if any(x.settings[key] for x in map_groups))
+        per_method = ", ".join(used)
         parts = [title] * (len(set(titles)) > 1) + [f"each with its own {per_method}"] * bool(
             per_method
         )
@@ -210,7 +214,9 @@ def _build_cell(group: Group, metric: str, names: DisplayNames) -> Cell | None:
     if value is None:
         return None
     value *= names.get_display_factor(metric)
-    return Cell(value, "diverged" if isnan(value) else f"{value:#.3g}".rstrip("."))
+    if isnan(value):
+        return Cell(value, "diverged")
+    return Cell(value, append_marks(f"{value:#.3g}".rstrip("."), format_marks(list_caveats(group))))
 
 
 def _sort_distinct_axis_values(values: list[str]) -> list[str]:

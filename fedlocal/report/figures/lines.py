@@ -1,6 +1,6 @@
 """Assign a style to each line of a figure, and build the legend."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from math import ceil, isfinite
 from pathlib import Path
 from textwrap import wrap
@@ -14,25 +14,13 @@ from fedlocal.report.analysis.comparison_keys import (
     split_comparison_keys,
 )
 from fedlocal.report.analysis.series import Series
+from fedlocal.report.figures.axes import find_divergence_point
+from fedlocal.report.figures.palette import COLORS, Palette
 from fedlocal.report.overrides import describe_prevailing_settings
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.utils import escaping
 
-# These colors remain distinguishable under the common color vision deficiencies.
-# Petroff. Accessible Color Sequences for Data Visualization. 2021. https://arxiv.org/abs/2107.02681
-PALETTE = (
-    "#3f90da",
-    "#ffa90e",
-    "#bd1f01",
-    "#832db6",
-    "#94a4a2",
-    "#a96b59",
-    "#e76300",
-    "#b9ac70",
-    "#717581",
-    "#92dadd",
-)
-COLOR_COUNT = len(PALETTE)
+COLOR_COUNT = len(COLORS)
 DASHES = ("-", "--", ":", "-.", (0, (5, 1, 1, 1, 1, 1)))
 # With more colors than this, each color also gets a marker.
 MAX_UNMARKED_COLORS = 3
@@ -49,8 +37,10 @@ CHARS_PER_INCH = 130
 # Width in characters of a legend handle plus the space between columns.
 HANDLE_CHARS = 10
 LEGEND_PADDING = 0.1
-# Width of all lines of a figure for a paper, in points.
+# Width of the lines of a figure for a paper, in points.
 PAPER_LINE_WIDTH = 1.3
+# Width of the lines of the user's own methods.
+OWN_LINE_WIDTH = 2.6
 DPI = 110
 # Larger figures need gigabytes of memory, and longer ones are refused by matplotlib.
 MAX_PIXELS = 1e8
@@ -67,12 +57,14 @@ class FigureOptions(NamedTuple):
         names: Display names of methods, settings and metrics.
         compared: Config keys that identify the compared methods (`--compare`), which get different
             colors. If empty, they are chosen automatically.
+        palette: The colors of the methods.
     """
 
     panels: Sequence[str] = ()
     width: float = 7.0
     names: DisplayNames = DEFAULT_NAMES
     compared: Sequence[str] = ()
+    palette: Palette = Palette()
 
 
 DEFAULT_FIGURE_OPTIONS = FigureOptions()
@@ -103,14 +95,31 @@ class FigureStyles(NamedTuple):
         columns: Panels per row if two or more settings have panels; else 0.
         majority_note: Legend note with the settings that most lines share and the labels therefore
             omit; "" for none.
+        slots: The index of each color among `COLORS`, which repeat with other dashes.
+        own_colors: The colors of the user's own methods.
     """
 
     line_styles: list[LineStyle]
     color_labels: list[str]
     dash_labels: list[str]
     panels: list[str]
-    columns: int = 0
-    majority_note: str = ""
+    columns: int
+    majority_note: str
+    slots: Sequence[int]
+    own_colors: Collection[int]
+
+    def get_color(self, style: LineStyle) -> str:
+        """Return the color of a line as a hex code."""
+        return COLORS[self.slots[style.color] % COLOR_COUNT]
+
+    def choose_width(self, style: LineStyle) -> float:
+        """Return the width of a line in points.
+
+        Lines that are drawn earlier are wider, so they stay visible under an identical later line.
+        """
+        count = len(self.color_labels)
+        usual = 1.2 + min(0.6, 1.2 / count) * (count - 1 - style.color)
+        return OWN_LINE_WIDTH + 0.6 if style.color in self.own_colors else usual
 
     def format_label(self, style: LineStyle) -> str:
         """Return the label of a line within its panel."""
@@ -123,17 +132,18 @@ class FigureStyles(NamedTuple):
     ) -> dict[str, Any]:
         """Return matplotlib's arguments for a line with this number of points.
 
-        For a paper all lines are equally wide, and markers distinguish them in grayscale.
+        For a paper only the user's own methods are wider, and markers distinguish the lines in
+        grayscale.
         """
         count = len(self.color_labels)
-        arguments = choose_line_style(style.color + COLOR_COUNT * style.dashes)
-        arguments["linewidth"] = (
-            PAPER_LINE_WIDTH if for_paper else choose_line_width(style.color, count)
-        )
+        slot, is_own = self.slots[style.color], style.color in self.own_colors
+        arguments = choose_line_style(slot + COLOR_COUNT * style.dashes)
+        paper_width = OWN_LINE_WIDTH if is_own else PAPER_LINE_WIDTH
+        arguments["linewidth"] = paper_width if for_paper else self.choose_width(style)
         if count > (1 if for_paper else MAX_UNMARKED_COLORS):
             every = max(1, points // 5)
             marks = every * style.color // count, every
-            arguments |= {"marker": MARKERS[style.color % COLOR_COUNT], "markevery": marks}
+            arguments |= {"marker": MARKERS[slot % COLOR_COUNT], "markevery": marks}
         # A line of one point would not be seen.
         return ({"marker": "."} if points == 1 else {}) | arguments | {"markersize": 4}
 
@@ -141,7 +151,7 @@ class FigureStyles(NamedTuple):
 def choose_line_style(index: int) -> dict[str, Any]:
     """Return matplotlib's color and linestyle of the nth line: ten colors per dash pattern."""
     return {
-        "color": PALETTE[index % COLOR_COUNT],
+        "color": COLORS[index % COLOR_COUNT],
         "linestyle": DASHES[index // COLOR_COUNT % len(DASHES)],
     }
 
@@ -174,7 +184,14 @@ def assign_line_styles(
     names = options.names
     color_keys = [key for key in method_keys if key not in panels]
     dash_keys = [key for key in conditions if key not in panels]
-    if not color_keys:
+    palette = options.palette
+    # After `--only`, the one method that is left keeps its color for all conditions.
+    shown = {row[palette.key] for row in rows if palette.key in row}
+    is_one_method = len(palette.colors) > len(shown) == 1
+    if is_one_method and not options.compared:
+        dash_keys = [key for key in color_keys if key in palette.conditions] + dash_keys
+        color_keys = [key for key in color_keys if key not in dash_keys]
+    elif not color_keys:
         color_keys = dash_keys[:1]
         dash_keys = dash_keys[1:]
     for key in sorted(reversed(dash_keys), key=lambda key: not is_data_partition_key(key)):
@@ -198,6 +215,12 @@ def assign_line_styles(
         LineStyle(color, dash, names.format_settings(row, panels))
         for color, dash, row in zip(colors, dashes, rows, strict=True)
     ]
+    has_methods = is_one_method or palette.key in color_keys
+    methods = [*dict(zip(colors, rows, strict=True)).values()] if has_methods else []
+    slots = palette.choose_colors(methods)
+    # Further colors would take the dashes of the conditions.
+    if not slots or (dash_keys and max(slots) >= COLOR_COUNT):
+        slots = range(len(color_settings))
     return FigureStyles(
         line_styles,
         names.format_labels(color_settings) if color_keys else [""],
@@ -208,6 +231,8 @@ def assign_line_styles(
         ],
         _count_combinations(rows, panels[-1:]) if len(panels) > 1 else 0,
         describe_prevailing_settings(color_settings),
+        slots,
+        {at for at, row in enumerate(methods) if row.get(palette.key) in palette.own},
     )
 
 
@@ -274,6 +299,11 @@ def describe_overlapping_lines(styles: FigureStyles, curves: Sequence[Series]) -
     )
 
 
+def describe_crosses(curves: Sequence[Series]) -> str:
+    """Return the note on the marks of diverged curves; "" if there are none."""
+    return "cross: a run diverged" * any(map(find_divergence_point, curves))
+
+
 def _find_diverged_colors(styles: FigureStyles, visibility: Mapping[LineStyle, bool]) -> set[int]:
     """Return the indices of the colors whose lines have all diverged out of the plot's y range.
 
@@ -326,14 +356,6 @@ def add_style_legend(
         return 0.0
     lines = [Line2D([], [], **line_kwargs) for line_kwargs, _ in entries]
     return add_legend(figure, lines, [name for _, name in entries], title)
-
-
-def choose_line_width(index: int, line_count: int) -> float:
-    """Return the width in points of line number `index` out of `line_count`.
-
-    Lines that are drawn earlier are wider, so they stay visible under an identical later line.
-    """
-    return 1.2 + min(0.6, 1.2 / line_count) * (line_count - 1 - index)
 
 
 def save_png(figure: Any, path: Path) -> None:

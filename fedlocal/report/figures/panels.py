@@ -13,6 +13,7 @@ from fedlocal.report.figures.axes import (
     compute_band_edges,
     is_line_above_y_range,
     limit_loss_axis,
+    mark_divergence,
     set_axis_scale_and_ticks,
     set_x_ticks_at_values,
 )
@@ -21,6 +22,7 @@ from fedlocal.report.figures.lines import (
     FigureOptions,
     add_style_legend,
     assign_line_styles,
+    describe_crosses,
     describe_overlapping_lines,
     list_caption_notes,
     wrap_label,
@@ -158,6 +160,8 @@ def _draw_panels_and_legend(
     for unused in grid[len(titles) :]:
         unused.remove()
     _set_axis_limits_and_scales([*panels.values()], plot, width - 0.2, height)
+    for style, (_, points) in zip(styles.line_styles, plot.curves, strict=True):
+        mark_divergence(panels[style.panel], points, styles.get_color(style))
     for index, (title, panel) in enumerate(panels.items()):
         panel.grid(alpha=0.3)
         panel.set_title(wrap_label(title, int(15 * width)), fontsize="small", pad=3)
@@ -169,7 +173,8 @@ def _draw_panels_and_legend(
             panel.set_ylabel(wrap_label(plot.y_label, int(14 * height)))
     visibility = {style: not is_line_above_y_range(line) for style, line in lines.items()}
     hidden = describe_overlapping_lines(styles, [curve.series for curve in plot.curves])
-    note = "; ".join(filter(None, [plot.note, hidden]))
+    crosses = describe_crosses([curve.series for curve in plot.curves])
+    note = "; ".join(filter(None, [plot.note, hidden, crosses]))
     add_style_legend(figure, styles, visibility, note, for_paper)
     return figure, list_caption_notes(styles, visibility, note)
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from fedlocal.report.analysis.unequal import abridge_list
 from fedlocal.report.runs import FinishedRun
 from fedlocal.runs.warnings_file import read_warnings
 from fedlocal.utils.plurals import format_count
@@ -22,9 +23,13 @@ def list_warnings(runs: Sequence[FinishedRun]) -> list[str]:
     for run in runs:
         for text in dict.fromkeys(_describe_warnings(run)):
             labels.setdefault(text, []).append(run.label)
-    return [
-        f"run{'s' * (len(names) > 1)} {', '.join(names)}: {text}" for text, names in labels.items()
-    ]
+
+    def name_runs(names: list[str]) -> str:
+        if len(names) == len(runs) > 2:
+            return "all runs"
+        return f"run{'s' * (len(names) > 1)} {abridge_list(names)}"
+
+    return [f"{name_runs(names)}: {text}" for text, names in labels.items()]
 
 
 def is_private_run(run: FinishedRun) -> bool:

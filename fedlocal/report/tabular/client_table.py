@@ -13,7 +13,7 @@ from fedlocal.report.report import Report
 from fedlocal.report.runs import Group
 from fedlocal.report.tabular.paper_table import Column, assemble_table, build_setting_columns
 from fedlocal.report.tabular.ranked_tables import split_report_keys
-from fedlocal.report.tabular.ranking import explain_daggers, mark_means
+from fedlocal.report.tabular.ranking import explain_marks, mark_means
 from fedlocal.report.tabular.tables import write_csv
 
 NOTES = (
@@ -58,7 +58,7 @@ def write_client_table(report: Report, groups: list[Group], output_folder: Path)
             columns.append(Column(names.add_unit(metric, names.format_metric(metric)), *marked))
     breaks = [order.index(block[0]) for block in blocks[1:] if len(blocks) < len(rows)]
     table = assemble_table(columns, breaks)
-    notes = [*NOTES, *explain_daggers(table.texts), *report.comparability_notes]
+    notes = [*NOTES, *explain_marks(table.texts), *report.comparability_notes]
     for kind in ("md", "tex"):
         table.add_notes(notes).write(output_folder / f"by_client.{kind}")
 

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
+from fedlocal.report.analysis.caveats import CAVEATS, Caveat, format_caveat_names, format_marks
 from fedlocal.report.analysis.comparison_keys import (
     ComparisonKeys,
     Settings,
@@ -33,7 +34,7 @@ from fedlocal.report.tabular.paper_table import (
     build_setting_columns,
     choose_column_heading_and_divisor,
 )
-from fedlocal.report.tabular.ranking import find_best_index
+from fedlocal.report.tabular.ranking import append_marks, explain_marks, find_best_index
 from fedlocal.report.tabular.tables import write_csv
 
 SEEDS_NOTE = (
@@ -64,6 +65,7 @@ class Comparison(NamedTuple):
         p: The p-value, Holm-corrected over all comparisons of this condition.
         required_pairs: Fewest paired seeds with which `p` can be below 0.05; 0 under
             cross-validation.
+        caveats: The caveats of both results.
     """
 
     metric: str
@@ -73,6 +75,7 @@ class Comparison(NamedTuple):
     p_uncorrected: float
     p: float
     required_pairs: int
+    caveats: Sequence[Caveat] = ()
 
 
 def compare_methods(
@@ -189,7 +192,16 @@ def _compare_pairs(
     required_pairs = 0 if has_folds else count_pairs_for_significance(len(pairs))
     corrected = apply_holm_correction(p_values)
     return [
-        Comparison(metric, rows[a], rows[b], compare_paired(*pair), one, p, required_pairs)
+        Comparison(
+            metric,
+            rows[a],
+            rows[b],
+            compare_paired(*pair),
+            one,
+            p,
+            required_pairs,
+            [*results[a].caveats, *results[b].caveats],
+        )
         for (a, b), pair, one, p in zip(pairs, samples, p_values, corrected, strict=True)
     ]
 
@@ -214,6 +226,7 @@ def build_comparison_table(
         texts = zip(*format_interval_columns(numbers), strict=True)
         cells |= {at: (heading, *text) for at, text in zip(indices, texts, strict=True)}
     headings, means, intervals = zip(*(cells[at] for at in sorted(cells)), strict=True)
+    marks = [format_marks(one.caveats) for one in comparisons]
     is_significant = [one.interval.low > 0 or one.interval.high < 0 for one in comparisons]
     columns = [Column("metric", [*headings], no_bold)] * (len(metrics) > 1)
     columns += build_setting_columns([one.a for one in comparisons], keys.conditions, names)
@@ -229,7 +242,7 @@ def build_comparison_table(
             no_bold,
         ),
         Column("pairs", [str(one.interval.pairs) for one in comparisons], no_bold),
-        Column("a - b", [*means], is_significant),
+        Column("a - b", [*map(append_marks, means, marks, strict=True)], is_significant),
         Column("95% interval", [*intervals], no_bold),
     ]
     notes = [f"Shown: {headings[0]}."] * (len(metrics) == 1)
@@ -241,7 +254,8 @@ def build_comparison_table(
     notes += _list_comparison_footnotes(comparisons) + describe_repeated_groups(
         final_results.groups, names
     )
-    return assemble_table(columns)._replace(notes=notes)
+    table = assemble_table(columns)
+    return table._replace(notes=[*notes, *explain_marks(table.texts)])
 
 
 def write_comparison(
@@ -276,6 +290,7 @@ def _build_csv_row(comparison: Comparison, keys: ComparisonKeys) -> dict[str, An
     results["seeds_needed"] = (
         comparison.required_pairs if comparison.interval.pairs < comparison.required_pairs else None
     )
+    results[CAVEATS] = format_caveat_names(comparison.caveats)
     settings = {
         f"given {key}" if key in results else key: comparison.a[key] for key in keys.conditions
     }

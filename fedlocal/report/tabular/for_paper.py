@@ -11,11 +11,11 @@ from fedlocal.report.analysis.by_client import (
 from fedlocal.report.analysis.comparison_keys import ComparisonKeys, split_comparison_keys
 from fedlocal.report.analysis.final_metrics import FinalResults
 from fedlocal.report.analysis.series import REGION_COSTS, collect_cost_display_names
-from fedlocal.report.analysis.tuning import is_test_metric
 from fedlocal.report.overrides import SCHEDULED_FOR
 from fedlocal.report.report import Report
 from fedlocal.report.runs import Group
 from fedlocal.report.selection.groups import select_finished_groups
+from fedlocal.report.tabular.chosen_values import describe_tuning
 from fedlocal.report.tabular.comparison import (
     Comparison,
     build_comparison_table,
@@ -95,12 +95,7 @@ def build_paper_tables(
     if len(select_finished_groups(groups)) < len(groups):
         notes.append("Unfinished runs are shown at their last evaluation, and are not compared.")
     if tuned is not None:
-        keys = " and ".join(design.names.format_keys([*tuned.best_values[0]]).values())
-        notes.append(
-            f"Each result uses the {keys} with the best {design.names.format_metric(tuned.metric)}."
-        )
-        biased = "This selection used test examples, so the results are optimistically biased."
-        notes += [biased] * is_test_metric(tuned.metric)
+        notes += describe_tuning(tuned, design.names)
     # The privacy cost of a choice counts the runs that `--best` has left out, too.
     notes += report.run_table_notes
     paper = PaperTables(results.add_notes(notes), comparison_keys)

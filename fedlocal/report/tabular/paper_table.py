@@ -14,12 +14,13 @@ from fedlocal.report.analysis.comparison_keys import (
     get_row_values,
 )
 from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
+from fedlocal.report.analysis.run_clocks import describe_downloads
 from fedlocal.report.analysis.series import describe_seeds_and_folds
 from fedlocal.report.analysis.target import MetricTarget, get_target_metric
 from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames, format_mean_column
 from fedlocal.report.tabular.grouped_headers import HeadingPath
-from fedlocal.report.tabular.ranking import drop_unused_notes, explain_daggers, mark_means
+from fedlocal.report.tabular.ranking import drop_unused_notes, explain_marks, mark_means
 from fedlocal.report.tabular.tables import to_latex, to_latex_comments, to_markdown
 
 # (unit, size, minimum): a column uses the first unit in which its largest value is >= minimum.
@@ -139,8 +140,8 @@ def build_sweep_table(
         for block in ComparisonKeys([], [*pivot_keys]).group_by_condition(rows)
     ]
     prefix_length = len([key for key in keys.conditions if key in row_keys])
-    conditions = [*dict.fromkeys(line[:prefix_length] for line in lines)]
-    lines.sort(key=lambda line: conditions.index(line[:prefix_length]))
+    conditions = {one: at for at, one in enumerate(dict.fromkeys(x[:prefix_length] for x in lines))}
+    lines.sort(key=lambda line: conditions[line[:prefix_length]])
     columns = build_setting_columns(
         [dict(zip(row_keys, line, strict=True)) for line in lines], row_keys, names
     )
@@ -314,7 +315,7 @@ def _list_table_notes(
             conditions = f"value of {conditions}"
         within = f" for each {conditions}" if conditions else ""
         notes.append(f"Bold: the best {'mean' if repeats else 'value'}{within}.")
-    notes += explain_daggers(table.texts)
+    notes += explain_marks(table.texts)
     costs = [
         one
         for key in metrics
@@ -323,4 +324,6 @@ def _list_table_notes(
     ]
     if any(one.text for one in costs):
         notes.append("If some runs miss the target, the cell shows how many runs reach it.")
+    if "seconds" in metrics and finals.is_cost_to_target("seconds"):
+        notes += describe_downloads([run for group in groups for run in group.runs])
     return notes + describe_repeated_groups(groups, names)

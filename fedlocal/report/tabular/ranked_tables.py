@@ -68,7 +68,5 @@ def mark_target_costs(
     conditions = [key for key in split_report_keys(report, rows).conditions if key != "H"]
     blocks = ComparisonKeys([], conditions).group_by_condition(rows)
     # Without its text, a missed target does not make the only remaining cost bold.
-    samples = [
-        finals.summarize_cost_to_target(one, cost)._replace(text="") for one in finals.groups
-    ]
+    samples = [one._replace(text="") for one in finals.summarize_costs_to_target(cost)]
     return mark_means(cells, samples, blocks, -1, is_cost=True)

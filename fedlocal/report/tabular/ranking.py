@@ -1,20 +1,26 @@
 """Rank a column of means: bold for the best, and a dagger for those not significantly worse."""
 
+import re
 from collections.abc import Sequence
 from math import isfinite, nan
 from typing import TYPE_CHECKING
 
-from fedlocal.report.analysis.loss_growth import GROWTH_MARK
+from fedlocal.report.analysis.caveats import Caveat, format_marks
 from fedlocal.report.analysis.uncertainty import MetricSample, is_indistinguishable
 
 if TYPE_CHECKING:
     import pandas as pd
 
-DAGGER = " †"
+DAGGER = "†"
 DAGGER_NOTE = (
     "†: not significantly worse than the best (the 95% confidence interval of the difference"
     " includes 0)."
 )
+_MARKS = re.compile(f" ([{DAGGER}{format_marks(Caveat)}]+)$")
+# The note on a grown loss names its runs, and comes from the report.
+MARK_NOTES = {DAGGER: DAGGER_NOTE} | {
+    one.mark: f"{one.mark}: {one.meaning}." for one in Caveat if one is not Caveat.GROWN_LOSS
+}
 
 
 def mark_means(
@@ -37,7 +43,10 @@ def mark_means(
     if is_cost:
         samples = [one if one.mean else one._replace(mean=nan) for one in samples]
     means = [text.partition(" ")[0] for text in texts]
-    marks = [GROWTH_MARK if one.has_grown_loss else "" for one in samples]
+    marks = [
+        format_marks(x for x in one.caveats if (x, text) != (Caveat.DIVERGED, "diverged"))
+        for one, text in zip(samples, texts, strict=True)
+    ]
     winners_by_row: dict[int, list[int]] = {}
     for block in rows_by_condition:
         rivals = [samples[row] for row in block]
@@ -53,22 +62,32 @@ def mark_means(
         better = [samples[winner] for winner in winners if means[winner] != means[row]]
         is_bold[row] = not better
         # An exploding loss varies so much that its interval always includes 0.
-        if better and not marks[row]:
+        if better and Caveat.GROWN_LOSS not in samples[row].caveats:
             is_close = all(is_indistinguishable(one, samples[row]) for one in better)
-            marks[row] = DAGGER if is_close else ""
-    return [text and text + mark for text, mark in zip(texts, marks, strict=True)], is_bold
+            marks[row] = DAGGER * is_close + marks[row]
+    return [*map(append_marks, texts, marks, strict=True)], is_bold
 
 
-def explain_daggers(texts: pd.DataFrame) -> list[str]:
-    """Return the note on daggers if a table has any."""
-    has_dagger = any(text.endswith(DAGGER) for text in texts.to_numpy().flat)
-    return [DAGGER_NOTE] if has_dagger else []
+def append_marks(text: str, marks: str) -> str:
+    """Return a cell with its marks; a cell without a result has none."""
+    return f"{text} {marks}" if marks and text not in ("", "-") else text
+
+
+def explain_marks(texts: pd.DataFrame) -> list[str]:
+    """Return the notes on the marks that a table has."""
+    found = _collect_marks(texts)
+    return [note for mark, note in MARK_NOTES.items() if mark in found]
+
+
+def _collect_marks(texts: pd.DataFrame) -> set[str]:
+    return {mark for text in texts.to_numpy().flat for mark in split_mark(text)[1]}
 
 
 def drop_unused_notes(notes: Sequence[str], texts: pd.DataFrame) -> list[str]:
     """Return the notes of a table, without that on grown losses if no cell has its mark."""
-    has_mark = any(text.endswith(GROWTH_MARK) for text in texts.to_numpy().flat)
-    return [note for note in notes if has_mark or not note.startswith(f"{GROWTH_MARK.strip()}:")]
+    mark = Caveat.GROWN_LOSS.mark
+    has_mark = mark in _collect_marks(texts)
+    return [note for note in notes if has_mark or not note.startswith(f"{mark}:")]
 
 
 def find_best_index(samples: Sequence[MetricSample], metric_direction: int) -> int | None:
@@ -86,13 +105,13 @@ def find_best_index(samples: Sequence[MetricSample], metric_direction: int) -> i
 
 
 def split_mark(text: str) -> tuple[str, str]:
-    """Split a cell into its value and the sign of its mark, which may be "".
+    """Split a cell into its value and its marks.
 
-    >>> split_mark("0.5 ± 0.1 †"), split_mark("0.5")
-    (('0.5 ± 0.1', '†'), ('0.5', ''))
+    >>> split_mark("0.5 ± 0.1 †§"), split_mark("0.5")
+    (('0.5 ± 0.1', '†§'), ('0.5', ''))
     """
-    value, _, sign = text.rpartition(" ")
-    return (value, sign) if text.endswith((DAGGER, GROWTH_MARK)) else (text, "")
+    found = _MARKS.search(text)
+    return (text[: found.start()], found[1]) if found else (text, "")
 
 
 def _is_ranked(sample: MetricSample) -> bool:

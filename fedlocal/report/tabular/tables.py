@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from fedlocal.report.analysis.caveats import CAVEATS, Caveat, format_caveat_names, list_caveats
 from fedlocal.report.analysis.loss_growth import choose_growth_mark
 from fedlocal.report.analysis.series import REGION_COSTS, is_evaluation_metric
 from fedlocal.report.method_names import STRATEGY, TARGET
@@ -30,7 +31,7 @@ from fedlocal.report.tabular.grouped_headers import (
     format_group_headers,
     split_wide_table,
 )
-from fedlocal.report.tabular.ranking import drop_unused_notes, explain_daggers, split_mark
+from fedlocal.report.tabular.ranking import drop_unused_notes, explain_marks, split_mark
 from fedlocal.utils.escaping import (
     escape_control_characters,
     escape_csv_cell,
@@ -56,7 +57,9 @@ MIN_HEADING_WIDTH = 14
 # Printed tables with more ungrouped columns than this get narrower column spacing.
 MAX_SPACED_COLUMNS = 8
 # Marks take no width, so that the digits of a column stay aligned.
-_LATEX_MARKS = {"": "", "†": r"\rlap{$^\dagger$}", "‡": r"\rlap{$^\ddagger$}"}
+_LATEX_MARKS = {
+    "†": r"\dagger", "‡": r"\ddagger", "§": r"\S", "¶": r"\P", "◊": r"\diamond", "‖": r"\|",
+}  # fmt: skip
 
 
 def tabulate_runs(runs: list[FinishedRun]) -> pd.DataFrame:
@@ -70,6 +73,7 @@ def tabulate_runs(runs: list[FinishedRun]) -> pd.DataFrame:
         {"run": run.label}
         | {key: get_run_setting_text(run, key) for key in keys}
         | {key: get_final_metric(run, key) for key in results}
+        | {CAVEATS: format_caveat_names(list_caveats(Group(run.label, {}, (run,))))}
         for run in runs
     ]
     return pd.DataFrame(rows, dtype=object)
@@ -83,6 +87,7 @@ def tabulate_groups(groups: list[Group]) -> pd.DataFrame:
         | compute_column_statistics(
             {key: [get_final_metric(run, key) for run in group.runs] for key in results}
         )
+        | {CAVEATS: format_caveat_names(list_caveats(group))}
         for group in groups
     ]
     return pd.DataFrame(rows, dtype=object)
@@ -181,7 +186,7 @@ def format_table(table: pd.DataFrame) -> pd.DataFrame:
     Each pair of columns `X` and `X_std` is merged into one column of "mean ± deviation".
     """
     deviations = [key for key in table if key.removesuffix(STD_SUFFIX) in table.columns.drop(key)]
-    text = table.drop(columns=deviations).map(format_cell)
+    text = format_cells(table.drop(columns=deviations))
     for key in deviations:
         means = table[key.removesuffix(STD_SUFFIX)]
         pairs = zip(means, table[key], strict=True)
@@ -189,9 +194,18 @@ def format_table(table: pd.DataFrame) -> pd.DataFrame:
             [(nan if x is None else x, nan if one is None else one) for x, one in pairs]
         )
         text[means.name] = [
-            format_cell(x) if t == "-" else t for x, t in zip(means, texts, strict=True)
+            x if t == "-" else t for x, t in zip(text[means.name], texts, strict=True)
         ]
     return text.loc[:, (text != "").any()]
+
+
+def format_cells(table: pd.DataFrame) -> pd.DataFrame:
+    """Convert each cell to text, without the column of caveats, which other cells show."""
+    texts = table.drop(columns=CAVEATS, errors="ignore").map(format_cell)
+    for row, names in table.get(CAVEATS, {}).items():
+        if format_caveat_names([Caveat.DIVERGED]) in names.split():
+            texts.loc[row] = texts.loc[row].replace("nan", "diverged")
+    return texts
 
 
 def format_cell(value: Any) -> str:
@@ -230,7 +244,7 @@ def write_table(
     which cells of `formatted` are bold.
     """
     write_csv(table, stem.with_suffix(".csv"))
-    notes = [*explain_daggers(formatted), *drop_unused_notes(notes, formatted)]
+    notes = [*explain_marks(formatted), *drop_unused_notes(notes, formatted)]
     stem.with_suffix(".md").write_text(
         to_markdown(formatted, bold, notes), encoding="utf-8", newline=""
     )
@@ -328,8 +342,9 @@ def to_latex(
 
 
 def _format_latex_cell(text: str) -> str:
-    value, sign = split_mark(text)
-    return escape_latex(value) + _LATEX_MARKS[sign]
+    value, marks = split_mark(text)
+    signs = "".join(f"$^{_LATEX_MARKS[mark]}$" for mark in marks)
+    return escape_latex(value) + (signs and rf"\rlap{{{signs}}}")
 
 
 def _measure_column(heading: str, texts: pd.Series) -> int:

@@ -14,8 +14,9 @@ from fedlocal.report.figures.graphs import rebuild_communication_graphs
 from fedlocal.report.figures.lines import DPI
 from fedlocal.report.report import Report
 from fedlocal.report.selection.conditions import EXPERIMENT_METHOD
+from fedlocal.report.tabular.chosen_values import build_chosen_table
 from fedlocal.report.tabular.published import build_published_table
-from fedlocal.report.tabular.ranking import DAGGER_NOTE
+from fedlocal.report.tabular.ranking import MARK_NOTES
 from fedlocal.report.webpage.page_charts import (
     build_graph_charts,
     build_partition_charts,
@@ -87,6 +88,7 @@ def write_html_report(report: Report, path: Path) -> None:
         if report.published_comparisons
         else None
     )
+    chosen = report.tuning and build_chosen_table(report.tuning, names)
     growth_notes = list_loss_growth_notes(report.runs)
     table_notes = [note for note in report.run_table_notes if note not in growth_notes]
     page = templates.get_template("page.html").render(
@@ -113,7 +115,9 @@ def write_html_report(report: Report, path: Path) -> None:
         graphs=build_graph_charts(graphs.layouts),
         results=render_group_table(report, [*shared_keys, EXPERIMENT_METHOD]),
         single=render_run_table(report, shared_keys),
-        dagger=DAGGER_NOTE,
+        mark_notes=MARK_NOTES,
+        chosen=chosen and render_text_table(chosen.texts, "chosen"),
+        chosen_notes=chosen and chosen.notes,
     )
     path.write_text(page, encoding="utf-8", newline="")
 

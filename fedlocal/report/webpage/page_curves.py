@@ -16,15 +16,13 @@ from fedlocal.report.analysis.series import (
     compute_learning_curve,
     scale_series,
 )
-from fedlocal.report.figures.axes import has_wide_range
+from fedlocal.report.figures.axes import find_divergence_point, find_loss_range, has_wide_range
 from fedlocal.report.figures.lines import (
     COLOR_COUNT,
     DEFAULT_FIGURE_OPTIONS,
-    PALETTE,
     FigureOptions,
     LineStyle,
     assign_line_styles,
-    choose_line_width,
 )
 from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import Group
@@ -41,7 +39,8 @@ DASHES = ("solid", "8px,4px", "2px,3px", "8px,3px,2px,3px", "10px,2px,2px,2px,2p
 BAND_CAPTION = (
     "Line: mean over the n seeds of a configuration, at the rounds in which every seed has a"
     " value, plotted at the seeds' mean position on the x axis; band: one standard deviation (of"
-    f" the sample, n - 1) to either side. A line ends where a seed diverges; {EARLY_END_NOTE}."
+    f" the sample, n - 1) to either side. A line ends with a cross where a seed diverges;"
+    f" {EARLY_END_NOTE}."
 )
 
 
@@ -70,11 +69,10 @@ def build_line_styles(
     styles = assign_line_styles([group.settings for group in groups], options._replace(panels=()))
 
     def build_line(group: Group, style: LineStyle) -> CurveStyle:
-        dashes = DASHES[(style.dashes + style.color // COLOR_COUNT) % len(DASHES)]
-        width = choose_line_width(style.color, len(styles.color_labels))
+        dashes = DASHES[(style.dashes + styles.slots[style.color] // COLOR_COUNT) % len(DASHES)]
         panel = styles.panels.index(style.panel), style.panel
         name = styles.format_label(style) or group.label
-        return CurveStyle(name, PALETTE[style.color % COLOR_COUNT], dashes, width, panel)
+        return CurveStyle(name, styles.get_color(style), dashes, styles.choose_width(style), panel)
 
     return [*map(build_line, groups, styles.line_styles, strict=False)]
 
@@ -135,7 +133,8 @@ def _build_chart(
         scale_series(compute_learning_curve(group, metric, axis), names.get_display_factor(metric))
         for group in groups
     ]
-    values = [value for curve in curves for value in curve.mean]
+    low, high = limits = ("loss" in metric and find_loss_range(curves)) or (-inf, inf)
+    values = [value for curve in curves for value in curve.mean if value <= high]
     log_x = has_wide_range([curve.x[-1] for curve in curves if curve.x], 8)
     log_y = "loss" in metric and has_wide_range(values, 3)
     # A logarithmic axis cannot show a band's edge below 0.
@@ -147,11 +146,15 @@ def _build_chart(
         axes = {f"{name}axis": name + _format_axis_suffix(line.panel[0]) for name in "xy"}
         placement = {"legendgroup": entries[CurveStyle(*line[:-1])]} | axes
         if curve.x:
-            data += [trace | placement for trace in _build_traces(curve, line, floor)]
+            traces = [*_build_traces(curve, line, floor), *_build_cross(curve, line, high)]
+            data += [trace | placement for trace in traces]
     x, y = (
         AXIS_LAYOUT | {"title": {"text": escape_html(text)}, "type": "log" if log else "linear"}
         for text, log in ((axis.label, log_x), (names.add_unit(metric, label), log_y))
     )
+    if all(map(isfinite, limits)):
+        low, high = np.log10([max(low, floor), high]).tolist() if log_y else limits
+        y["range"] = [low - 0.05 * (high - low), high + 0.05 * (high - low)]
     is_subsampled = any(len(curve.x) > MAX_POINTS for curve in curves)
     caption = (
         f"Longer lines are subsampled to {MAX_POINTS} evenly spaced points."
@@ -243,3 +246,22 @@ def _build_traces(curve: Series, style: CurveStyle, band_minimum: float) -> list
         "hoverinfo": "skip",
     }
     return [band, mean_trace]
+
+
+def _build_cross(curve: Series, style: CurveStyle, highest: float) -> list[dict[str, Any]]:
+    """Return the trace that marks the end of a diverged curve, at most at the height `highest`."""
+    if (point := find_divergence_point(curve, highest)) is None:
+        return []
+    x, y = (encode_plotly_array(np.array([one])) for one in point)
+    marker = {"symbol": "x", "size": 10, "color": style.colour}
+    hover = "diverged<extra></extra>"
+    return [
+        {
+            "type": "scatter",
+            "mode": "markers",
+            "x": x,
+            "y": y,
+            "marker": marker,
+            "hovertemplate": hover,
+        }
+    ]

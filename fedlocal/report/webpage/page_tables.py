@@ -1,11 +1,13 @@
 """Tables for report.html: the cost of reaching an accuracy, heat maps, results and runs."""
 
+from itertools import accumulate
 from math import inf, nan
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pandas as pd
 
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
+from fedlocal.report.analysis.comparison_keys import ComparisonKeys
 from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.analysis.target import (
@@ -84,13 +86,21 @@ def render_group_table(report: Report, omitted_columns: list[str]) -> str:
     columns = sorted(map(str, texts), key=lambda key: key not in keys.conditions)
     texts = texts.loc[order, columns].reset_index(drop=True)
     style = _style_table(texts, _list_result_headings(texts, names), "groups")
-    starts = [order.index(block[0]) + 1 for block in blocks[1:] if len(blocks) < len(rows)]
+    return _render_with_bold(_separate_conditions(style, blocks), is_bold.loc[order, columns])
+
+
+def _separate_conditions(style: Styler, blocks: list[list[int]]) -> Styler:
+    """Draw a line between the blocks of rows, unless each has only one."""
+    *ends, count = accumulate(map(len, blocks))
     rules: Any = [
-        {"selector": f"tbody tr:nth-child({start})", "props": "border-top: 1px solid var(--faint)"}
-        for start in starts
+        {
+            "selector": f"tbody tr:nth-child({end + 1})",
+            "props": "border-top: 1px solid var(--faint)",
+        }
+        for end in ends
+        if len(blocks) < count
     ]
-    style.set_table_styles(rules, overwrite=False)
-    return _render_with_bold(style, is_bold.loc[order, columns])
+    return style.set_table_styles(rules, overwrite=False)
 
 
 def render_run_table(report: Report, omitted_columns: list[str]) -> str:
@@ -154,8 +164,8 @@ def render_cost_to_target_tables(report: Report) -> TargetCostTables | None:
     """Render HTML tables of the bytes, rounds, steps and time needed to reach target accuracies.
 
     The columns are the report's target and the best accuracies that 25, 50, 75 and 100 % of the
-    configurations reach. Rows are sorted by the bytes needed for the report's target. The result is
-    None if the report has no target.
+    configurations reach. The rows of each condition are sorted by the bytes for the report's
+    target. The result is None if the report has no target.
     """
     if report.target is None:
         return None
@@ -175,7 +185,11 @@ def render_cost_to_target_tables(report: Report) -> TargetCostTables | None:
             for one in reached
         ]
 
-    order = sorted(range(len(report.groups)), key=rank_by_bytes)
+    settings = [group.settings for group in report.groups]
+    # Different values of H compete here.
+    conditions = [key for key in split_report_keys(report, settings).conditions if key != "H"]
+    blocks = ComparisonKeys([], conditions).group_by_condition(settings)
+    order = [row for block in blocks for row in sorted(block, key=rank_by_bytes)]
     names = report.figure_options.names
     metric = get_target_metric(report.target, report.groups)
     named = names.relabel_groups(report.groups)
@@ -191,7 +205,8 @@ def render_cost_to_target_tables(report: Report) -> TargetCostTables | None:
             finals = FinalResults(groups, level)
             heading = names.format_metric_value(metric, level)
             texts[heading], is_bold[heading] = mark_target_costs(report, cells, finals, cost)
-        return _render_with_bold(_style_table(texts, list(texts), f"cost_{cost}"), is_bold)
+        style = _style_table(texts, list(texts), f"cost_{cost}")
+        return _render_with_bold(_separate_conditions(style, blocks), is_bold)
 
     return TargetCostTables(
         get_metric_label(metric),

@@ -179,9 +179,12 @@ def format_round_metrics(row: dict[str, Any], short: bool = False) -> str:
     traffic = f"{decimal(up + down)} total" if short else f"{decimal(up)} up  {decimal(down)} down"
     has_client_accuracy = row.get(CLIENT_ACCURACY) is not None
     accuracy = ("client acc", CLIENT_ACCURACY) if has_client_accuracy else ("acc", "test_accuracy")
+    scores = accuracy, ("test R2", "test_r2")
+    if all(row.get(key) is None for _, key in scores):
+        scores = ("validation acc", "validation_accuracy"), ("validation R2", "validation_r2")
     parts = [
         f"{label} {row[key]:.4g}"
-        for label, key in (("loss", "train_loss"), accuracy, ("test R2", "test_r2"))
+        for label, key in (("loss", "train_loss"), *scores)
         if row.get(key) is not None
     ]
     return "  ".join([*parts, traffic])

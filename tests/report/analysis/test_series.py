@@ -70,11 +70,8 @@ def test_a_mean_ends_where_a_seed_diverges(tmp_path):
 def test_seeds_without_a_common_round_have_no_curve(tmp_path):
     run_folder(tmp_path / "0", accuracies=(0.1, None))
     run_folder(tmp_path / "1", "seed=1", accuracies=(None, 0.2))
-    assert compute_learning_curve(groups(tmp_path)[0], "test_accuracy", BY_KEY["rounds"]) == (
-        [],
-        [],
-        [],
-    )
+    curve = compute_learning_curve(groups(tmp_path)[0], "test_accuracy", BY_KEY["rounds"])
+    assert curve.x == curve.mean == curve.deviation == []
     draw_training_curves(groups(tmp_path), tmp_path / "curves.png")
 
 

@@ -1,5 +1,8 @@
 """--best: chosen on validation examples, reported on the test set."""
 
+from itertools import product
+
+import pandas as pd
 import pytest
 
 from fedlocal.report.command import main as report
@@ -24,9 +27,9 @@ def test_the_test_set_has_no_say(tmp_path, capsys):
     for lr, validation, test in ((0.1, 0.6, 0.99), (0.2, 0.7, 0.5), (0.3, 0.5, 0.9)):
         tried(tmp_path, "a", lr, validation, test)
         tried(tmp_path, "b", lr, 1 - validation, test - 0.1)
-    assert table(tmp_path)[1:] == [["a", "0.2", "0.5"], ["b", "0.3", "**0.8**"]]
+    assert table(tmp_path)[1:] == [["a", "0.2", "0.5"], ["b", "0.3", "**0.8 §**"]]
     assert "at the edge of the searched range for strategy=b: lr=0.3\n" in capsys.readouterr().err
-    assert table(tmp_path, "--by", "test_accuracy")[1] == ["a", "0.1", "**0.99**"]
+    assert table(tmp_path, "--by", "test_accuracy")[1] == ["a", "0.1", "**0.99 §**"]
     assert "selects on test examples" in capsys.readouterr().err
 
 
@@ -35,7 +38,7 @@ def test_each_setting_chooses_by_the_seeds_that_all_values_have(tmp_path):
         for lr in (0.1, 0.2):
             tried(tmp_path, "a", lr, 0.5 + 0.1 * (lr == good), lr, f"H={steps}")
     tried(tmp_path, "a", 0.2, 0.99, 0.2, "H=5", "seed=1")
-    assert table(tmp_path, "--across", "H") == [["H = 5", "H = 20"], ["0.1", "**0.2**"]]
+    assert table(tmp_path, "--across", "H") == [["H = 5", "H = 20"], ["0.1 §", "**0.2 §**"]]
 
 
 def test_a_value_that_diverges_is_not_chosen(tmp_path):
@@ -43,7 +46,7 @@ def test_a_value_that_diverges_is_not_chosen(tmp_path):
         tried(tmp_path, "a", 0.1, 0.5, 0.5, f"seed={seed}")
         folder = tried(tmp_path, "a", 1, 0.9, 0.9, f"seed={seed}")
     amended(folder, divergence="lr")
-    assert table(tmp_path)[1] == ["0.1", "0.5"]
+    assert table(tmp_path)[1] == ["0.1", "0.5 §◊"]
 
 
 def test_each_fold_chooses_for_itself(tmp_path):
@@ -52,7 +55,7 @@ def test_each_fold_chooses_for_itself(tmp_path):
             validation = 0.5 + (0.1 + fold / 4) * (lr == good)
             folder = tried(tmp_path, "a", lr, validation, lr, f"dataset.fold={fold}")
             amended(folder, cross_validation={"fold": fold, "train": 9, "test": 9})
-    assert table(tmp_path)[1] == ["0.1 or 0.3", "0.2 ± 0.1"]
+    assert table(tmp_path)[1] == ["0.1 or 0.3", "0.2 ± 0.1 §"]
 
 
 @pytest.mark.parametrize(
@@ -79,3 +82,52 @@ def test_choosing_a_decay_by_the_objective_gets_a_note(tmp_path, capsys):
     options = ["--best", "model.l2", "--by", "train_objective", "--table", str(tmp_path / "t.md")]
     report([str(tmp_path), *options])
     assert "favors a small model.l2" in capsys.readouterr().err
+
+
+def stopped(folder, lr, scores, metric="validation_accuracy"):
+    """A run that ends with its first score of 0.8 or more."""
+    goal = {"goal": {"metric": metric, "target": 0.8, "stop": True}}
+    columns = {"validation_accuracy": scores}
+    run = method_folder(folder, "a", f"lr={lr}", accuracies=scores, columns=columns, config=goal)
+    amended(run, rounds_to_target=len(scores) if scores[-1] >= 0.8 else None)
+
+
+def test_at_a_target_the_time_decides_and_misses_follow_by_their_best_score(tmp_path):
+    stopped(tmp_path, 0.1, (0.7, 0.3))
+    stopped(tmp_path, 0.2, (0.6, 0.6))
+    assert table(tmp_path)[1][0] == "0.1"
+    stopped(tmp_path, 0.3, (0.1, 0.8))
+    stopped(tmp_path, 0.4, (0.1, 0.2, 0.99))
+    assert table(tmp_path)[1] == ["0.3", "0.8"]
+
+
+def test_runs_that_a_test_target_has_stopped_are_refused(tmp_path, capsys):
+    stopped(tmp_path, 0.1, (0.7, 0.3), "test_accuracy")
+    stopped(tmp_path, 0.2, (0.6, 0.9), "test_accuracy")
+    with pytest.raises(SystemExit):
+        table(tmp_path)
+    assert "Add tune=lr" in capsys.readouterr().err
+
+
+def test_a_later_seed_that_diverges_is_shown_and_selects_no_other_value(tmp_path):
+    tried(tmp_path, "a", 0.1, 0.5, 0.5)
+    tried(tmp_path, "a", 1, 0.9, 0.9)
+    amended(tried(tmp_path, "a", 1, 0.9, 0.9, "seed=1"), divergence="lr")
+    assert table(tmp_path)[1] == ["1", "diverged §"]
+    assert pd.read_csv(tmp_path / "groups.csv").caveats[0] == "grid_edge diverged"
+
+
+def test_zero_is_no_edge(tmp_path):
+    for decay, score in ((0, 0.9), (0.1, 0.5)):
+        tried(tmp_path, "a", 0.1, score, score, f"model.l2={decay}")
+    assert table(tmp_path, "--best", "model.l2")[1] == ["0", "0.9"]
+
+
+def test_caveats_reach_differences_and_latex(tmp_path):
+    for method, lr, seed in product("ab", (0.1, 0.2), (0, 1)):
+        tried(tmp_path, method, lr, lr, lr + (method == "a") / 2, f"seed={seed}")
+    report([str(tmp_path), "--best", "lr", "--compare", "strategy"])
+    assert pd.read_csv(tmp_path / "comparison.csv").caveats[0] == "grid_edge"
+    for stem in ("comparison", "groups", "chosen_values"):
+        latex = (tmp_path / f"{stem}.tex").read_text(encoding="utf-8")
+        assert r"\rlap{$^\S$}" in latex and "% §: the chosen value is at the edge" in latex

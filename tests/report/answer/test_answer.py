@@ -11,11 +11,15 @@ import pytest
 import torch
 
 import fedlocal
+from fedlocal.report.analysis import comparable
+from fedlocal.report.answer.table import build_answer
 from fedlocal.report.command import main
+from fedlocal.report.report import ReportOptions, build_report
+from fedlocal.report.runs import read_runs
 from strategies import fedavg
 from tests.support.report import html_tables
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
-from tests.support.report.folders import amended, cells, method_folder
+from tests.support.report.folders import amended, cells, method_folder, run_folder
 from tests.support.report.stopped_runs import stopped  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("no_drawing")]
@@ -221,3 +225,15 @@ def test_a_fitted_clock_is_not_called_assumed(tmp_path, show):
     clock = {"_target_": "fedlocal.read_clock", "path": str(path)}
     amended(tmp_path / "0", config=config | {"clock": clock})
     assert f"Clock: 100 Mbit/s, 15 ms per step; fitted in {path}." in show()
+
+
+def test_the_work_of_a_ranking_grows_linearly(tmp_path, monkeypatch):
+    looks = []
+    monkeypatch.setattr(comparable, "_has_personal_parameters", lambda run: bool(looks.append(run)))
+    counts = []
+    for size in (4, 20):
+        for index in range(size):
+            run_folder(tmp_path / f"{size}/{index}", f"lr={index + 1}")
+        build_answer(build_report(read_runs([tmp_path / str(size)]), ReportOptions(target=0.8)))
+        counts.append(len(looks) - sum(counts))
+    assert counts[1] == 5 * counts[0] > 0

@@ -46,7 +46,7 @@ def test_old_and_new_runs_are_labeled_rivals(tmp_path, new_seed, name):
     assert [group.size for group in found.groups] == [1, 1, 2]
     table = build_paper_tables(found).results
     assert [*table.texts["superseded_rules"]] == ["drift_rate", "none", "none"]
-    assert [*table.texts["test accuracy"]] == ["0.1", "0.9", "0.5"]
+    assert [*table.texts["test accuracy"]] == ["0.1 ‖", "0.9 ‖", "0.5"]
     assert [*table.is_bold["test accuracy"]] == [False, True, False]
     assert f"nor tuned together (drift_rate: {RULES['drift_rate'].cause})" in table.to_markdown()
     old, new, _ = found.figure_options.names.relabel_groups(found.groups)

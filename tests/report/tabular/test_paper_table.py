@@ -51,7 +51,7 @@ def test_a_setting_may_have_a_column_for_each_value(sweep):
     run_folder(sweep / "more", "H=10", "K=9", "seed=0", accuracies=(0.1, 0.9))
     head, *rows = table(sweep, "--across", "K")
     assert head == ["H", "K = 4", "K = 9"]
-    assert rows == [["1", "0.55 ± 0.07", "-"], ["10", "**0.75 ± 0.07**", "0.90"]]
+    assert rows == [["1", "0.55 ± 0.07", "-"], ["10", "**0.75 ± 0.07**", "0.90 ‖"]]
 
 
 @pytest.mark.extended
@@ -62,7 +62,7 @@ def test_a_column_for_each_value_names_what_has_diverged(tmp_path):
     amended(tmp_path / "2/4", divergence="lr")
     head, *rows = table(tmp_path, "--columns", "test_accuracy,uplink_bytes", "--across", "K")
     assert head[2:4] == ["test accuracy, K = 4", "kB up, K = 2"]
-    assert rows == [["1", "0.6", "**0.7**", "4", "8"], ["2", "-", "diverged", "-", "4"]]
+    assert rows == [["1", "0.6", "**0.7**", "4", "8"], ["2", "-", "diverged", "-", "4 ¶"]]
 
 
 @pytest.mark.extended
@@ -179,7 +179,7 @@ def test_a_run_that_the_guard_ended_has_no_result_and_no_best_cost(tmp_path):
         run_folder(tmp_path / f"{steps}", f"H={steps}", accuracies=accuracies)
     amended(tmp_path / "3", divergence="lr")
     rows = [row[:3] for row in table(tmp_path)[1:]]
-    assert rows == [["1", "**0.7**", "12"], ["2", "0.6", "**8**"], ["3", "diverged", "4"]]
+    assert rows == [["1", "**0.7**", "12"], ["2", "0.6", "**8**"], ["3", "diverged", "4 ¶"]]
     for name, column, values in (
         ("summary", "test_accuracy", ["0.7", "0.6", "nan"]),
         ("groups", "train_loss", ["0.3", "0.4", "nan"]),

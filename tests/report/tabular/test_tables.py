@@ -52,7 +52,7 @@ def test_a_seed_that_diverged_leaves_no_mean(tmp_path):
     run_folder(tmp_path / "0", accuracies=(0.1, float("nan")))
     run_folder(tmp_path / "1", "seed=1")
     (row,) = read_groups(tmp_path)
-    assert row["test_accuracy"] == "nan" and row["round"] == "2.5 ± 0.7"
+    assert row["test_accuracy"] == "diverged" and row["round"] == "2.5 ± 0.7"
     report([str(tmp_path), "--out", str(tmp_path / "out")])
     with (tmp_path / "out/groups.csv").open(newline="") as file:
         (row,) = csv.DictReader(file)

@@ -30,9 +30,9 @@ def test_the_cheapest_setting_comes_first_and_lower_targets_have_a_column(tmp_pa
     megabytes, rounds, *_ = found.costs.values()
     assert cells(megabytes) == [
         ["setting", "0.5", "0.9"],
-        ["H = 2", "0.008", "0.008"],
-        ["H = 1", "0.016", "0.024"],
-        ["H = 3", "0.008", "-"],
+        ["H = 2", "0.008 ‖", "0.008 ‖"],
+        ["H = 1", "0.016 ‖", "0.024 ‖"],
+        ["H = 3", "0.008 ‖", "-"],
         ["H = 4", "0.012 ± 0.006", "1 of 2"],
     ]
     # Not the mean over some of the seeds.

@@ -1,10 +1,12 @@
-"""State the link and the step time on which the seconds of a ranking rest."""
+"""The clocks of finished runs: their terms, and the time to download redundant copies."""
 
 from ast import literal_eval
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from fedlocal.migrations import read_stored
 from fedlocal.report.analysis.measured_seconds import has_measured_seconds
@@ -36,6 +38,35 @@ def describe_clock(runs: Sequence[FinishedRun]) -> str:
     sources = ", or ".join(dict.fromkeys(source for _, source in clocks)) or "unknown"
     parts = ", ".join(terms), _describe_gradients(runs), sources
     return f"Clock: {'; '.join(filter(None, parts))}."
+
+
+def compute_download_seconds(run: FinishedRun) -> float | None:
+    """Return the seconds that the slowest client needs to download its copies of examples.
+
+    The result is None if the run has copies, but does not record their size or has no link.
+    """
+    if not run.summary.get("redundant_examples"):
+        return 0.0
+    clock, source = _read_clock(run)
+    size, bandwidth = run.summary.get("copied_bytes"), clock.get("bandwidth_bytes")
+    if size is None or bandwidth is None:
+        return None
+    clients = len(run.summary["client_weights"])
+    latencies, bandwidths = (
+        np.resize(np.asarray(one, float), clients)
+        for one in (clock.get("latency_seconds") or 0, bandwidth)
+    )
+    # The processes of a fitted clock share one link.
+    share = size if source.startswith("fitted") else size / clients
+    return float(np.max(latencies + share / bandwidths))
+
+
+def describe_downloads(runs: Sequence[FinishedRun]) -> list[str]:
+    """Return the notes of a table of seconds to a target, on the runs' copies of examples."""
+    seconds = {*map(compute_download_seconds, runs)}
+    included = "The seconds include one download of each client's redundant copies; bytes do not."
+    lacking = "Some runs have redundant copies of unknown size or link, whose download is left out."
+    return [included] * any(seconds) + [lacking] * (None in seconds)
 
 
 def _describe_gradients(runs: Sequence[FinishedRun]) -> str:

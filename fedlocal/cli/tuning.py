@@ -1,0 +1,142 @@
+"""Run a sweep with `tune=`: the tuning jobs, the choice in each cell, and the final jobs."""
+
+from collections.abc import Collection, Mapping, Sequence
+
+from hydra.plugins.launcher import Launcher
+
+from fedlocal.cli.failures import print_notice, read_failed_jobs
+from fedlocal.cli.launch import launch_plan
+from fedlocal.cli.sweep import Overrides, Sweep
+from fedlocal.cli.sweep_jobs import Plan, assign_job_folders
+from fedlocal.cli.tuning_jobs import Candidate, Cell, list_cells
+from fedlocal.config.errors import ConfigError
+from fedlocal.config.key_roles import MATCHED_JOBS
+from fedlocal.config.overrides import override_key
+from fedlocal.jobs.stored_settings import select_fixed_overrides
+from fedlocal.report.analysis.series import collect_metric_display_names
+from fedlocal.report.analysis.tuning import compare_candidates
+from fedlocal.report.choices import (
+    Choice,
+    Trial,
+    TunedCell,
+    TuningRecord,
+    load_tuning_record,
+    save_tuning_record,
+)
+from fedlocal.report.runs import Group, read_run
+from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.plurals import format_count
+from fedlocal.utils.run_layout import SUMMARY
+
+# The number of each job's folder, by the job's overrides.
+_Folders = Mapping[tuple[str, ...], int]
+
+
+def run_tuned_sweep(
+    sweep: Sweep, launcher: Launcher, jobs: Sequence[Overrides], keys: Sequence[str]
+) -> None:
+    """Choose the values of `keys` in each cell of a grid, and run its `jobs` with those values."""
+    cells = list_cells(sweep, jobs, keys)
+    earlier = record.cells if (record := load_tuning_record(sweep.folder)) else []
+    if record and {*record.keys} != {*keys}:
+        raise ConfigError(
+            f"{sweep.folder} holds a sweep with tune=[{','.join(record.keys)}]; tune other keys in"
+            " another hydra.sweep.dir"
+        )
+    _check_final_runs_are_current(sweep, cells, earlier)
+    trials = [job for cell in cells for one in cell.candidates for job in one.tuning_jobs]
+    # Jobs are named by their seeds too.
+    grid = [*jobs, *([one for one in job if override_key(one) == "seed"] for job in trials)]
+    folders: _Folders = {}
+    if trials:
+        plan = assign_job_folders(trials, sweep)
+        _announce(f"Tuning {' and '.join(keys)}: {format_count(plan.size, 'job')}", plan)
+        launch_plan(sweep, launcher, plan, grid)
+        folders = plan.folders
+
+    failed = {number for _, number in read_failed_jobs(sweep.folder)}
+    decided = [(cell, one) for cell in cells if (one := _choose(sweep, cell, folders, failed))]
+    chosen = [_find_best_candidate(cell, choice).final_jobs for cell, choice in decided]
+    # In the order of a plain sweep.
+    wanted = {(*job,) for own in chosen for job in own}
+    if not (finals := [job for job in jobs if (*job,) in wanted]):
+        return
+    plan = assign_job_folders(finals, sweep, taken={*folders.values()})
+    tuned = [
+        TunedCell(
+            cell.overrides,
+            choice,
+            sorted({folders[*job,] for one in cell.candidates for job in one.tuning_jobs}),
+            [plan.folders[*job,] for job in own],
+        )
+        for (cell, choice), own in zip(decided, chosen, strict=True)
+    ]
+    save_tuning_record(sweep.folder, TuningRecord([*keys], _merge_cells(earlier, tuned)))
+    _announce(f"Final runs: {format_count(plan.size, 'job')}", plan)
+    launch_plan(sweep, launcher, plan, grid)
+
+
+def _check_final_runs_are_current(
+    sweep: Sweep, cells: Sequence[Cell], earlier: Sequence[TunedCell]
+) -> None:
+    """Stop before the tuning jobs if an edit would stop the final ones."""
+    if sweep.cfg.checkpoint.strict and not sweep.reruns_stale:
+        present = {select_fixed_overrides(cell.overrides) for cell in cells}
+        kept = [cell for cell in earlier if select_fixed_overrides(cell.overrides) in present]
+        numbers = sorted({one for cell in kept for one in (*cell.tuning_runs, *cell.final_runs)})
+        sweep.resolve_stale_runs([sweep.folder / str(number) for number in numbers])
+
+
+def _announce(title: str, plan: Plan) -> None:
+    for line in (title, *plan.lines):
+        print(escape_control_characters(line), flush=True)
+
+
+def _choose(sweep: Sweep, cell: Cell, folders: _Folders, failed: Collection[str]) -> Choice | None:
+    """Return the choice in a cell; None, with a notice, if one of its tuning jobs has no result."""
+    # Values that the method does not read share their runs.
+    candidates = dict[tuple[str, ...], Candidate]()
+    for one in cell.candidates:
+        candidates.setdefault(tuple(str(folders[*job,]) for job in one.tuning_jobs), one)
+    names = [name for own in candidates for name in own]
+    if lacking := [x for x in names if x in failed or not (sweep.folder / x / SUMMARY).exists()]:
+        settings = " ".join(one for one in cell.overrides if override_key(one) != MATCHED_JOBS)
+        print_notice(
+            f"no value is chosen{f' for {settings}' * bool(settings)}, because tuning job"
+            f" {lacking[0]} has no result; repair it or leave its value out, and resume"
+        )
+        return None
+    if len(candidates) == 1:
+        return Choice([Trial(cell.candidates[0].values)])
+    groups = [
+        Group("", one.values, tuple(read_run(sweep.folder / name, name) for name in own))
+        for own, one in candidates.items()
+    ]
+    logged = collect_metric_display_names(groups)
+    own = next((key for key in ("client_accuracy_mean", "client_loss_mean") if key in logged), None)
+    return compare_candidates(groups, cell.metric or own)
+
+
+def _find_best_candidate(cell: Cell, choice: Choice) -> Candidate:
+    return next(one for one in cell.candidates if one.values == choice.best.values)
+
+
+def _merge_cells(earlier: Sequence[TunedCell], present: Sequence[TunedCell]) -> list[TunedCell]:
+    """Return the present cells, and the earlier ones that they do not replace.
+
+    A cell that has kept its choice also keeps the final runs of seeds that are no longer stated.
+    """
+
+    def identify(cell: TunedCell) -> set[object]:
+        # A longer cell has other overrides, but extends the same runs.
+        return {frozenset(cell.overrides), *cell.tuning_runs, *cell.final_runs}
+
+    successors = {name: cell for cell in present for name in identify(cell)}
+    kept = list[TunedCell]()
+    for cell in earlier:
+        successor = next((successors[one] for one in identify(cell) if one in successors), None)
+        if successor is None:
+            kept.append(cell)
+        elif successor.choice.best.values == cell.choice.best.values:
+            successor.final_runs[:] = sorted({*successor.final_runs, *cell.final_runs})
+    return [*present, *kept]
