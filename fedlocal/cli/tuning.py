@@ -11,7 +11,8 @@ from fedlocal.cli.sweep_jobs import Plan, assign_job_folders
 from fedlocal.cli.tuning_jobs import Candidate, Cell, list_cells
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.key_roles import MATCHED_JOBS
-from fedlocal.config.overrides import override_key
+from fedlocal.config.overrides import format_override_value, override_key
+from fedlocal.jobs.provenance import load_origin
 from fedlocal.jobs.stored_settings import select_fixed_overrides
 from fedlocal.report.analysis.series import collect_metric_display_names
 from fedlocal.report.analysis.tuning import compare_candidates
@@ -24,9 +25,10 @@ from fedlocal.report.choices import (
     save_tuning_record,
 )
 from fedlocal.report.runs import Group, read_run
+from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.plurals import format_count
-from fedlocal.utils.run_layout import SUMMARY
+from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 
 # The number of each job's folder, by the job's overrides.
 _Folders = Mapping[tuple[str, ...], int]
@@ -50,6 +52,7 @@ def run_tuned_sweep(
     folders: _Folders = {}
     if trials:
         plan = assign_job_folders(trials, sweep)
+        _check_targets_are_kept(sweep, cells, plan.folders)
         _announce(f"Tuning {' and '.join(keys)}: {format_count(plan.size, 'job')}", plan)
         launch_plan(sweep, launcher, plan, grid)
         folders = plan.folders
@@ -87,6 +90,20 @@ def _check_final_runs_are_current(
         sweep.resolve_stale_runs([sweep.folder / str(number) for number in numbers])
 
 
+def _check_targets_are_kept(sweep: Sweep, cells: Sequence[Cell], folders: _Folders) -> None:
+    """Refuse to reuse a tuning run of another target, since a finished run keeps its goal."""
+    for cell in cells:
+        jobs = (job for one in cell.candidates for job in one.tuning_jobs)
+        for folder in (sweep.folder / str(folders[*job,]) for job in jobs):
+            goal = load_origin(folder).config["goal"] if (folder / ORIGIN).is_file() else None
+            if goal and goal["metric"] not in COST_FIELDS and goal["target"] != cell.target:
+                stored = format_override_value(goal["target"])
+                raise ConfigError(
+                    f"{folder} has been tuned with goal.target={stored}; another target needs other"
+                    " tuning runs, so give the command with another hydra.sweep.dir"
+                )
+
+
 def _announce(title: str, plan: Plan) -> None:
     for line in (title, *plan.lines):
         print(escape_control_characters(line), flush=True)
@@ -122,7 +139,7 @@ def _find_best_candidate(cell: Cell, choice: Choice) -> Candidate:
 
 
 def _merge_cells(earlier: Sequence[TunedCell], present: Sequence[TunedCell]) -> list[TunedCell]:
-    """Return the present cells, and the earlier ones that they do not replace.
+    """Return the earlier cells that no present one replaces, followed by the present ones.
 
     A cell that has kept its choice also keeps the final runs of seeds that are no longer stated.
     """
@@ -139,4 +156,4 @@ def _merge_cells(earlier: Sequence[TunedCell], present: Sequence[TunedCell]) -> 
             kept.append(cell)
         elif successor.choice.best.values == cell.choice.best.values:
             successor.final_runs[:] = sorted({*successor.final_runs, *cell.final_runs})
-    return [*present, *kept]
+    return [*kept, *present]

@@ -51,11 +51,13 @@ class Cell(NamedTuple):
         overrides: The overrides that they share.
         candidates: Its candidates, in the order of the grid.
         metric: The validation metric that decides; None for the accuracy, or else the loss.
+        target: Its `goal.target`, if it has one and several candidates.
     """
 
     overrides: list[str]
     candidates: list[Candidate]
-    metric: str | None = None
+    metric: str | None
+    target: float | None
 
 
 def read_tuned_keys(sweep: Sweep) -> list[str]:
@@ -119,7 +121,7 @@ def list_cells(sweep: Sweep, jobs: Sequence[Overrides], keys: Sequence[str]) -> 
         for candidate in candidates * (len(finals) > 1):
             kept = _drop_keys(candidate.final_jobs[0], ["seed", *map(override_key, changes)])
             candidate.tuning_jobs.extend([*kept, seed, *changes] for seed in seeds)
-        cells.append(Cell([*shared], candidates, metric))
+        cells.append(Cell([*shared], candidates, metric, cfg and select_value(cfg, "goal.target")))
     return cells
 
 

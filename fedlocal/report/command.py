@@ -136,6 +136,7 @@ def main(arguments: list[str] | None = None) -> None:
             options.by,
             options.label,
             options.compare,
+            [*options.across, *options.panel, *_parse_comma_list(options.heat or "")],
             palette,
         )
         report = build_report(runs, report_options, options.percent)

@@ -66,7 +66,11 @@ from fedlocal.report.selection.baselines import (
     hide_derived_overrides,
     list_baselines_under_their_jobs,
 )
-from fedlocal.report.selection.conditions import expose_differing_conditions, expose_method_names
+from fedlocal.report.selection.conditions import (
+    expose_differing_conditions,
+    expose_method_names,
+    expose_requested_keys,
+)
 from fedlocal.report.selection.groups import (
     group_runs,
     list_mixed_dataset_notes,
@@ -113,6 +117,7 @@ class ReportOptions(NamedTuple):
         by: Metric for that selection; None for a validation metric.
         labels: Display names, each "NAME=TEXT".
         compared: Config keys that identify the compared methods, such as `strategy`.
+        requested: Further keys that options name, which get a column even if nobody typed them.
         palette: The colors of the methods; None assigns them to those of the report's runs.
     """
 
@@ -124,6 +129,7 @@ class ReportOptions(NamedTuple):
     by: str | None = None
     labels: Sequence[str] = ()
     compared: Sequence[str] = ()
+    requested: Sequence[str] = ()
     palette: Palette | None = None
 
 
@@ -239,6 +245,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
     notes = notes + new_notes
     runs, new_notes = mark_data_versions(mark_code_versions(runs))
+    runs = expose_requested_keys(runs, [*options.requested, *options.compared])
     runs, compared = expose_differing_conditions(expose_method_names(runs), options.compared)
     runs, compared, schedule_notes = tag_runs_with_schedule_length(runs, compared)
     runs = tag_runs_with_superseded_rules(runs, options.best)
@@ -309,7 +316,7 @@ def _apply_tuning(groups: list[Group], options: ReportOptions) -> TuningResult |
             f"tune= has already chosen {' and '.join(stored.best_values[0])} on other seeds; leave"
             " out --best, or list all keys in tune=[...] of a new sweep"
         )
-    return stored
+    return stored._replace(has_other_clock=bool(options.clock))
 
 
 def _relabel_heat_map_groups(

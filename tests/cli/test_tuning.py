@@ -1,7 +1,9 @@
 """`tune=`: choose on validation data and other seeds, and then run the stated seeds."""
 
 import json
+import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 import numpy as np
@@ -11,11 +13,13 @@ import pytest
 from fedlocal.report.command import main as report
 from fedlocal.report.runs import read_runs
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
+from tests.support.report.folders import cells
 
 pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("no_drawing")]
 
 SMALL = ("model=mlp", "K=2", "H=5", "rounds=2", "device=cpu")
 TUNE = ("-m", *SMALL, "hydra.sweep.dir=s", "tune=lr", "tune_seeds=1")
+COMMAND = f"{sysconfig.get_path('scripts')}/fedlocal"
 MINE = """
 import os
 import fedlocal
@@ -38,11 +42,11 @@ def read_table(stem, *columns):
 
 
 def test_it_equals_two_plain_sweeps_and_a_choice_by_hand(cli):
-    cells, rates = ("strategy=fedavg,vrl_sgd", "partition.alpha=0.1,10"), "lr=0.3,0.6,1"
-    outcome = cli("-m", *SMALL, *cells, rates, "seed=0,1", "tune=lr", "hydra.sweep.dir=s")
+    grid, rates = ("strategy=fedavg,vrl_sgd", "partition.alpha=0.1,10"), "lr=0.3,0.6,1"
+    outcome = cli("-m", *SMALL, *grid, rates, "seed=0,1", "tune=lr", "hydra.sweep.dir=s")
     assert outcome.code == 0
     tuning = "seed=1000000,1000001", "dataset.validation_fraction=0.1"
-    assert cli("-m", *SMALL, *cells, rates, *tuning, "hydra.sweep.dir=first").code == 0
+    assert cli("-m", *SMALL, *grid, rates, *tuning, "hydra.sweep.dir=first").code == 0
     means = pd.read_csv("first/summary.csv").groupby(["strategy", "partition.alpha", "lr"])
     best = means.validation_accuracy.mean().groupby(level=[0, 1]).idxmax()
     assert len({lr for _, _, lr in best}) > 1
@@ -85,6 +89,10 @@ def test_with_a_target_the_time_on_validation_data_decides(cli):
     assert [(one["config"]["lr"], one["config"]["goal"]["metric"]) for one in finals] == [
         (0.5, "test_accuracy")
     ] * 2
+    assert "has been tuned with goal.target=0.7" in cli("resume=s", "goal.target=0.6").refused
+    report(["s", "--table", "t.md", "--bandwidth", "1Mbit"])
+    table = Path("t.md").read_text(encoding="utf-8")
+    assert "seconds to 0.7" in table and "the times of the sweep's own clock" in table
 
 
 def test_it_grows_and_a_former_choice_leaves_the_reports(cli, capsys):
@@ -111,6 +119,12 @@ def test_a_longer_sweep_extends_both_stages(cli):
     assert read_table("groups", "lr", "round") == [(0.1, 3)]
 
 
+def test_a_new_choice_keeps_the_order_of_the_rows(cli):
+    assert cli(*TUNE, "strategy=fedavg,vrl_sgd", "lr=0.01,0.1").code == 0
+    assert cli("resume=s", "+per_strategy.fedavg.lr=0.1,0.2").code == 0
+    assert read_table("groups", "strategy", "lr") == [("fedavg", 0.2), ("vrl_sgd", 0.1)]
+
+
 def test_a_cell_with_a_failed_job_waits_and_an_edit_stops_both_stages(cli, here, monkeypatch):
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     monkeypatch.setenv("FAILS_AT", "0.01")
@@ -135,6 +149,8 @@ def test_grids_per_method_and_several_keys(cli):
     Path("s").rename("first")
     assert cli(*TUNE, "lr=0.01,0.3", "clip_norm=0.001,10", "tune=[lr,clip_norm]").code == 0
     assert read_table("groups", "lr", "clip_norm") == [(0.3, 10)]
+    assert cli("resume=s", "lr=0.01,0.3,1e30").code == 0
+    assert cells(Path("s/chosen_values.md"))[1][:2] == ["0.3", "10 §"]
 
 
 @pytest.mark.parametrize("length", [[], ["period=epochs", "seed=0,1"], ["goal.target=0.5"]])
@@ -205,3 +221,36 @@ def test_data_without_a_hold_out_start_no_final_run(cli):
     given = "dataset=text", "dataset.path=text.txt", "dataset.stride=1", "dataset.speakers=false"
     outcome = cli(*TUNE, *given, "partition=iid", "lr=0.01,0.1")
     assert outcome.code == 2 and "holds out random windows" in outcome.err and not read_summaries()
+
+
+def test_a_key_that_refers_to_a_tuned_one_is_no_condition(cli):
+    rates = "+per_strategy.fedavg.lr=0.01,0.1", "+per_strategy.vrl_sgd.lr=0.2"
+    outcome = cli(*TUNE, "strategy=fedavg,vrl_sgd", *rates, "clip_norm='${div:1,${lr}}'")
+    assert "*: the best value." in outcome.out
+    assert read_table("groups", "lr", "clip_norm") == [(0.1, 10), (0.2, 5)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "how",
+    [
+        "hydra.launcher.n_jobs=2",
+        "hydra/launcher=joblib",
+        "hydra/launcher=submitit_local",
+        pytest.param("runtime=flower", marks=pytest.mark.integration),
+    ],
+)
+def test_every_launcher_and_the_engine(tmp_path, how):
+    subprocess.run([COMMAND, *TUNE, "lr=0.001,0.1", "seed=0,1", how], cwd=tmp_path, check=True)
+    groups = pd.read_csv(tmp_path / "s/groups.csv")
+    assert (groups.lr[0], groups.seeds[0], len(groups)) == (0.1, "0 1", 1)
+    has_test = [one.get("test_accuracy") is not None for one in read_summaries(tmp_path / "s")]
+    assert has_test == [False, False, True, True]
+
+
+@pytest.mark.slow
+def test_trackers_tell_the_stages_apart(tmp_path):
+    offline = "tracking=wandb", "tracking.mode=offline"
+    subprocess.run([COMMAND, *TUNE, "lr=0.001,0.1", *offline], cwd=tmp_path, check=True)
+    names = [json.loads((tmp_path / f"s/{job}/tracking.json").read_text())["name"] for job in "012"]
+    assert names == ["tuning lr=0.001", "tuning lr=0.1", "lr=0.1"]

@@ -8,13 +8,15 @@ import numpy as np
 
 from fedlocal.report.analysis.budgets import has_cost_budget, has_ended_far_from_budget
 from fedlocal.report.analysis.by_client import compute_prediction_metric, list_prediction_metrics
-from fedlocal.report.analysis.caveats import list_caveats
+from fedlocal.report.analysis.caveats import Caveat, list_caveats
 from fedlocal.report.analysis.comparable import (
     are_tested_on_held_out_clients,
     choose_accuracy_metric,
 )
 from fedlocal.report.analysis.file_units import is_main_error
 from fedlocal.report.analysis.series import (
+    COSTS,
+    REGION_COSTS,
     collect_result_display_names,
     compute_rounded_mean,
     get_last_value,
@@ -181,6 +183,10 @@ def _summarize_final_metric(
     the metric is the cost that the runs' budget limits, or if a run ended far from its budget.
     """
     sample = _summarize_values(group, [read_value(run, metric) for run in group.runs])
+    if metric in COSTS | REGION_COSTS:
+        # These costs say nothing on how good the chosen value is.
+        of_choice = Caveat.GRID_EDGE, Caveat.TUNING_DIVERGED
+        sample = sample._replace(caveats=[x for x in sample.caveats if x not in of_choice])
     # The column of a budget shows only how far the last round has passed it.
     if has_cost_budget(group, metric) or any(map(has_ended_far_from_budget, group.runs)):
         return sample._replace(is_rankable=False)

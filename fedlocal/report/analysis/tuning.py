@@ -42,12 +42,14 @@ class TuningResult(NamedTuple):
         best_values: The values of these keys for each group; several where folds chose differently.
         choices: The choices of each group: one, or one for each fold.
         has_fresh_seeds: Whether other runs than those of the groups have decided.
+        has_other_clock: Whether those runs had another clock than the report.
     """
 
     groups: list[Group]
     best_values: list[Settings]
     choices: list[list[Choice]]
     has_fresh_seeds: bool
+    has_other_clock: bool = False
 
     @property
     def groups_with_best_values(self) -> list[Group]:
@@ -156,7 +158,7 @@ def read_stored_tuning(groups: list[Group]) -> TuningResult | None:
     @cache
     def read_record(sweep_folder: Path) -> tuple[Sequence[str], Mapping[str, Choice]]:
         record = load_tuning_record(sweep_folder)
-        return (record.keys, record.index_choices()) if record else ((), {})
+        return (record.list_dependent_keys(), record.index_choices()) if record else ((), {})
 
     chosen = list[_Chosen]()
     tuned = dict[str, None]()

@@ -246,10 +246,11 @@ def join_points_into_curves(
     for settings, *point in rows:
         rest = tuple((name, value) for name, value in settings.items() if name != x_key)
         points.setdefault(rest, []).append((point[0], point[1], point[2]))
-    return [
-        Curve(dict(rest), Series(*map(list, zip(*sorted(curve_points), strict=True))))
-        for rest, curve_points in points.items()
-    ]
+    curves = list[Curve]()
+    for rest, curve_points in points.items():
+        x, means, deviations = map(list, zip(*sorted(curve_points), strict=True))
+        curves.append(Curve(dict(rest), Series(x, means, deviations)))
+    return curves
 
 
 def _is_finite_number(text: str) -> bool:

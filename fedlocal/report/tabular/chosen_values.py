@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from fedlocal.report.analysis.caveats import CAVEATS, format_caveat_names, format_marks
+from fedlocal.report.analysis.caveats import CAVEATS, Caveat, format_caveat_names, format_marks
 from fedlocal.report.analysis.tuning import TuningResult, is_test_metric, list_choice_caveats
 from fedlocal.report.choices import Choice, Criterion, Trial
 from fedlocal.report.overrides import list_varied_keys
@@ -23,19 +23,28 @@ from fedlocal.report.tabular.tables import format_cell, write_csv
 CHOSEN_VALUES = "chosen_values"
 
 
-def build_chosen_table(tuning: TuningResult, names: DisplayNames) -> PaperTable:
+def build_chosen_table(
+    tuning: TuningResult, names: DisplayNames, with_candidates: bool = True
+) -> PaperTable:
     """Build a table with a row for each choice."""
     groups, choices = zip(*_list_choices(tuning), strict=True)
     rows = [group.settings for group in groups]
     columns = build_setting_columns(rows, list_varied_keys(rows), names)
     no_bold = [False] * len(rows)
-    marks = [format_marks(list_choice_caveats(choice)) for choice in choices]
+
+    def format_choice(key: str, choice: Choice) -> str:
+        is_edge = key in choice.edge_keys
+        caveats = [x for x in list_choice_caveats(choice) if is_edge or x is not Caveat.GRID_EDGE]
+        value = names.format_value(key, choice.best.values.get(key, ""))
+        return append_marks(value, format_marks(caveats))
+
     keys = [*dict.fromkeys(key for choice in choices for key in choice.best.values)]
     for key, heading in names.format_keys(keys).items():
-        texts = [names.format_value(key, one.best.values.get(key, "")) for one in choices]
-        columns.append(Column(heading, [*map(append_marks, texts, marks, strict=True)], no_bold))
-    tried = [_describe_trials(choice, names) for choice in choices]
-    table = assemble_table([*columns, Column("candidates", tried, no_bold)])
+        columns.append(Column(heading, [format_choice(key, one) for one in choices], no_bold))
+    if with_candidates:
+        tried = [_describe_trials(choice, names) for choice in choices]
+        columns.append(Column("candidates", tried, no_bold))
+    table = assemble_table(columns)
     return table._replace(notes=[*describe_tuning(tuning, names), *explain_marks(table.texts)])
 
 
@@ -50,6 +59,8 @@ def describe_tuning(tuning: TuningResult, names: DisplayNames) -> list[str]:
     ]
     if not tuning.has_fresh_seeds and any(is_test_metric(one.metric) for one in tuning.criteria):
         notes.append("This selection used test examples, so the results are optimistically biased.")
+    if tuning.has_other_clock and any(one.target is not None for one in tuning.criteria):
+        notes.append("The tuning runs keep the times of the sweep's own clock.")
     if tuning.has_fresh_seeds and any(is_private_run(one.runs[0]) for one in tuning.groups):
         notes.append("No epsilon includes the privacy cost of the tuning runs.")
     return notes
@@ -57,8 +68,9 @@ def describe_tuning(tuning: TuningResult, names: DisplayNames) -> list[str]:
 
 def write_chosen_table(tuning: TuningResult, names: DisplayNames, folder: Path) -> None:
     """Write the table as .md and .tex, and a .csv file with a row for each candidate."""
-    table = build_chosen_table(tuning, names)
     for kind in ("md", "tex"):
+        # The candidates would not fit a page.
+        table = build_chosen_table(tuning, names, with_candidates=kind == "md")
         table.write(folder / f"{CHOSEN_VALUES}.{kind}")
     rows = [
         group.settings

@@ -11,6 +11,7 @@ from fedlocal.report.analysis.by_client import (
 from fedlocal.report.analysis.comparison_keys import ComparisonKeys, split_comparison_keys
 from fedlocal.report.analysis.final_metrics import FinalResults
 from fedlocal.report.analysis.series import REGION_COSTS, collect_cost_display_names
+from fedlocal.report.analysis.target import has_stopped_at_target
 from fedlocal.report.overrides import SCHEDULED_FOR
 from fedlocal.report.report import Report
 from fedlocal.report.runs import Group
@@ -54,7 +55,8 @@ def build_paper_tables(
     Args:
         report: The report, with the compared settings and the display names.
         columns: Metrics to show. The default is the accuracies (or else a loss), the bytes and the
-            simulated time. If `pivot_keys` is given, the default is only the main metric.
+            simulated time. If `pivot_keys` is given, the default is only the main metric. Runs that
+            have stopped at a target show their costs to it.
         pivot_keys: Config keys whose values become columns instead of rows. The key `client` gives
             one column per client.
         baseline_name: The method that all others are compared with; None for the best one.
@@ -68,14 +70,22 @@ def build_paper_tables(
     scores = [
         *dict.fromkeys([*find_published_metrics(groups), *FinalResults(groups).default_metrics])
     ]
-    if CLIENT in pivot_keys and CLIENT not in groups[0].settings:
+    if is_by_client := CLIENT in pivot_keys and CLIENT not in groups[0].settings:
         groups = _split_results_by_client(groups, columns)
         scores = ["auc" if "auc" in list_prediction_metrics(groups) else "accuracy"]
     finals = FinalResults(groups, report.target)
     rows = [group.settings for group in groups]
     comparison_keys = split_comparison_keys(rows, design.compared)
     region_costs = [key for key in REGION_COSTS if key in collect_cost_display_names(groups)]
-    metrics = columns or (scores[:1] if pivot_keys else [*scores, *COSTS, *region_costs])
+    costs = [*COSTS, *region_costs]
+    if (
+        report.has_stated_target
+        and any(has_stopped_at_target(x) for one in groups for x in one.runs)
+        and not is_by_client
+    ):
+        # The final scores of such runs say only how far their last round has passed the target.
+        scores, costs = ["seconds"], ["rounds", "bytes"]
+    metrics = columns or (scores[:1] if pivot_keys else [*scores, *costs])
     table_finals = finals
     table_keys = comparison_keys
     if tuned is not None and not pivot_keys:

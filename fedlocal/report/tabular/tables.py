@@ -202,7 +202,7 @@ def format_table(table: pd.DataFrame) -> pd.DataFrame:
 def format_cells(table: pd.DataFrame) -> pd.DataFrame:
     """Convert each cell to text, without the column of caveats, which other cells show."""
     texts = table.drop(columns=CAVEATS, errors="ignore").map(format_cell)
-    for row, names in table.get(CAVEATS, {}).items():
+    for row, names in table[CAVEATS].items() if CAVEATS in table else ():
         if format_caveat_names([Caveat.DIVERGED]) in names.split():
             texts.loc[row] = texts.loc[row].replace("nan", "diverged")
     return texts

@@ -196,3 +196,10 @@ def test_a_variant_of_fedopt_has_its_own_name():
     ]
     (column,) = build_setting_columns(rows, [*rows[0]], DEFAULT_NAMES)
     assert column.texts == ["FedAvg", "FedYogi"]
+
+
+def test_a_key_that_varies_through_a_file_can_give_the_columns(tmp_path):
+    for size, steps in (("few", 6), ("many", 3)):
+        run_folder(tmp_path / size, f"size={size}", config={"H": steps})
+    report([str(tmp_path), "--across", "H", "--table", str(tmp_path / "t.md")])
+    assert cells(tmp_path / "t.md")[0] == ["size", "H = 6", "H = 3"]
