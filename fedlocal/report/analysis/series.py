@@ -132,6 +132,11 @@ class Series(NamedTuple):
     deviation: list[float]
     has_diverged: bool = False
 
+    @property
+    def has_band(self) -> bool:
+        """Whether to draw the deviations; those of a diverged curve would cover the plot."""
+        return bool(self.deviation) and not self.has_diverged
+
 
 def compute_learning_curve(group: Group, metric: str, axis: Axis) -> Series:
     """Compute a metric's learning curve: its mean and standard deviation over a group's runs.

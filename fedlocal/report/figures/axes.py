@@ -63,8 +63,8 @@ def is_line_above_y_range(line: Any) -> bool:
 
 
 def compute_band_edges(curve: Series) -> tuple[list[float], list[float]]:
-    """Return (mean - deviation, mean + deviation) of a curve; the mean twice for a single seed."""
-    spread = curve.deviation or [0.0] * len(curve.mean)
+    """Return (mean - deviation, mean + deviation) of a curve; the mean twice if it has no band."""
+    spread = curve.deviation if curve.has_band else [0.0] * len(curve.mean)
     pairs = list(zip(curve.mean, spread, strict=True))
     return [mean - width for mean, width in pairs], [mean + width for mean, width in pairs]
 

@@ -5,7 +5,7 @@ from math import ceil, isfinite, isnan
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal.report.analysis.caveats import format_marks, list_caveats
+from fedlocal.report.analysis.caveats import Caveat, format_marks, list_caveats
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
 from fedlocal.report.analysis.comparison_keys import find_per_method_keys, get_row_values
 from fedlocal.report.figures.lines import save_png, wrap_label
@@ -282,6 +282,10 @@ def draw_heat_maps(
     for plot, title in zip(grid.flat, titles, strict=False):
         plot.set_title(title, fontsize="small")
     figure.colorbar(images[0], ax=grid, label=metric_label, shrink=0.8)
+    texts = "".join(cell.text for one in maps for row in one.cells for cell in row if cell)
+    if notes := [f"{one.mark}: {one.meaning}" for one in Caveat if one.mark in texts]:
+        lines = (wrap_label(note, int(figure.get_figwidth() / CHAR_WIDTH)) for note in notes)
+        figure.supxlabel("\n".join(lines), fontsize="small")
     save_png(figure, path)
 
 

@@ -140,6 +140,9 @@ class FigureStyles(NamedTuple):
         arguments = choose_line_style(slot + COLOR_COUNT * style.dashes)
         paper_width = OWN_LINE_WIDTH if is_own else PAPER_LINE_WIDTH
         arguments["linewidth"] = paper_width if for_paper else self.choose_width(style)
+        if is_own:
+            # Its wide line would hide an equal one.
+            arguments["zorder"] = 1.9
         if count > (1 if for_paper else MAX_UNMARKED_COLORS):
             every = max(1, points // 5)
             marks = every * style.color // count, every

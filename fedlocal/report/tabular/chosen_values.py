@@ -57,6 +57,8 @@ def describe_tuning(tuning: TuningResult, names: DisplayNames) -> list[str]:
     notes = [
         f"Each result uses the {keys} with {criteria}{' on other seeds' * tuning.has_fresh_seeds}."
     ]
+    if not all(choice.criterion for _, choice in _list_choices(tuning)):
+        notes.append("Some results had only one candidate, and are not tuned.")
     if not tuning.has_fresh_seeds and any(is_test_metric(one.metric) for one in tuning.criteria):
         notes.append("This selection used test examples, so the results are optimistically biased.")
     if tuning.has_other_clock and any(one.target is not None for one in tuning.criteria):

@@ -13,7 +13,7 @@ from fedlocal.report.runs import Group
 from fedlocal.report.tabular.paper_table import UNITS
 from fedlocal.report.tabular.ranking import mark_means
 
-UNRANKED_COLUMNS = ("round", "local_steps", "tokens", "wall_seconds")
+UNRANKED_COLUMNS = ("round", "local_steps", "tokens", "wall_seconds", "lr", "period")
 # The texts with their marks, and whether each is bold.
 RankedTable = tuple[pd.DataFrame, pd.DataFrame]
 

@@ -225,7 +225,7 @@ def _build_traces(curve: Series, style: CurveStyle, band_minimum: float) -> list
         "marker": {"size": 5},
         "hovertemplate": "%{y:.4g}<extra>%{fullData.name}</extra>",
     }
-    if not curve.deviation:
+    if not curve.has_band:
         return [mean_trace]
     deviation = np.array(curve.deviation)[indices]
     mean_trace["customdata"] = encode_plotly_array(deviation)
