@@ -121,7 +121,8 @@ def list_cells(sweep: Sweep, jobs: Sequence[Overrides], keys: Sequence[str]) -> 
         for candidate in candidates * (len(finals) > 1):
             kept = _drop_keys(candidate.final_jobs[0], ["seed", *map(override_key, changes)])
             candidate.tuning_jobs.extend([*kept, seed, *changes] for seed in seeds)
-        cells.append(Cell([*shared], candidates, metric, cfg and select_value(cfg, "goal.target")))
+        target = select_value(cfg, "goal.target") if cfg else None
+        cells.append(Cell([*shared], candidates, metric, target))
     return cells
 
 
