@@ -8,7 +8,7 @@ from fedlocal.cli.failures import print_notice, read_failed_jobs
 from fedlocal.cli.launch import launch_plan
 from fedlocal.cli.sweep import Overrides, Sweep
 from fedlocal.cli.sweep_jobs import Plan, assign_job_folders
-from fedlocal.cli.tuning_jobs import Candidate, Cell, list_cells
+from fedlocal.cli.tuning_jobs import Candidate, GridCell, list_cells
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.key_roles import MATCHED_JOBS
 from fedlocal.config.overrides import format_override_value, override_key
@@ -80,7 +80,7 @@ def run_tuned_sweep(
 
 
 def _check_final_runs_are_current(
-    sweep: Sweep, cells: Sequence[Cell], earlier: Sequence[TunedCell]
+    sweep: Sweep, cells: Sequence[GridCell], earlier: Sequence[TunedCell]
 ) -> None:
     """Stop before the tuning jobs if an edit would stop the final ones."""
     if sweep.cfg.checkpoint.strict and not sweep.reruns_stale:
@@ -90,7 +90,7 @@ def _check_final_runs_are_current(
         sweep.resolve_stale_runs([sweep.folder / str(number) for number in numbers])
 
 
-def _check_targets_are_kept(sweep: Sweep, cells: Sequence[Cell], folders: _Folders) -> None:
+def _check_targets_are_kept(sweep: Sweep, cells: Sequence[GridCell], folders: _Folders) -> None:
     """Refuse to reuse a tuning run of another target, since a finished run keeps its goal."""
     for cell in cells:
         jobs = (job for one in cell.candidates for job in one.tuning_jobs)
@@ -109,7 +109,9 @@ def _announce(title: str, plan: Plan) -> None:
         print(escape_control_characters(line), flush=True)
 
 
-def _choose(sweep: Sweep, cell: Cell, folders: _Folders, failed: Collection[str]) -> Choice | None:
+def _choose(
+    sweep: Sweep, cell: GridCell, folders: _Folders, failed: Collection[str]
+) -> Choice | None:
     """Return the choice in a cell; None, with a notice, if one of its tuning jobs has no result."""
     # Values that the method does not read share their runs.
     candidates = dict[tuple[str, ...], Candidate]()
@@ -134,7 +136,7 @@ def _choose(sweep: Sweep, cell: Cell, folders: _Folders, failed: Collection[str]
     return compare_candidates(groups, cell.metric or own)
 
 
-def _find_best_candidate(cell: Cell, choice: Choice) -> Candidate:
+def _find_best_candidate(cell: GridCell, choice: Choice) -> Candidate:
     return next(one for one in cell.candidates if one.values == choice.best.values)
 
 

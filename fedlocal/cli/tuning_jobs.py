@@ -44,7 +44,7 @@ class Candidate(NamedTuple):
     tuning_jobs: list[Overrides]
 
 
-class Cell(NamedTuple):
+class GridCell(NamedTuple):
     """The jobs of a grid that differ only in the tuned keys and the seed.
 
     Attributes:
@@ -96,7 +96,7 @@ def read_tuned_keys(sweep: Sweep) -> list[str]:
     return keys
 
 
-def list_cells(sweep: Sweep, jobs: Sequence[Overrides], keys: Sequence[str]) -> list[Cell]:
+def list_cells(sweep: Sweep, jobs: Sequence[Overrides], keys: Sequence[str]) -> list[GridCell]:
     """Return the cells of a grid's jobs.
 
     Raises:
@@ -112,7 +112,7 @@ def list_cells(sweep: Sweep, jobs: Sequence[Overrides], keys: Sequence[str]) -> 
         derived = (*LENGTH_KEYS, *SCHEDULE_KEYS) * (MATCHED_JOBS in map(override_key, job))
         shared = _drop_keys(job, ["seed", *keys, *derived])
         grid.setdefault((*shared,), {}).setdefault(tuned, []).append(job)
-    cells = list[Cell]()
+    cells = list[GridCell]()
     for shared, finals in grid.items():
         candidates = [Candidate(_read_values(tuned), own, []) for tuned, own in finals.items()]
         # A job that cannot be composed reports its error.
@@ -122,7 +122,7 @@ def list_cells(sweep: Sweep, jobs: Sequence[Overrides], keys: Sequence[str]) -> 
             kept = _drop_keys(candidate.final_jobs[0], ["seed", *map(override_key, changes)])
             candidate.tuning_jobs.extend([*kept, seed, *changes] for seed in seeds)
         target = select_value(cfg, "goal.target") if cfg else None
-        cells.append(Cell([*shared], candidates, metric, target))
+        cells.append(GridCell([*shared], candidates, metric, target))
     return cells
 
 

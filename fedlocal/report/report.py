@@ -245,7 +245,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
     notes = notes + new_notes
     runs, new_notes = mark_data_versions(mark_code_versions(runs))
-    runs = expose_requested_keys(runs, [*options.requested, *options.compared])
+    runs = expose_requested_keys(runs, options.requested)
     runs, compared = expose_differing_conditions(expose_method_names(runs), options.compared)
     runs, compared, schedule_notes = tag_runs_with_schedule_length(runs, compared)
     runs = tag_runs_with_superseded_rules(runs, options.best)

@@ -160,7 +160,8 @@ def test_data_of_ones_own(mine):
     )
     assert refused(f"{own}.data +dataset.sze=3") == (
         "dataset has no setting sze (did you mean size?); it takes size, validation_fraction,"
-        " limit, train_limit, folds, fold, held_out, public_examples, stream, workers, seed"
+        " limit, train_limit, folds, fold, held_out, public_examples, stream, workers,"
+        " validation_only, seed"
     )
 
 

@@ -506,7 +506,7 @@ def test_a_killed_sweep_skips_what_is_finished_and_goes_on_with_the_rest(cli, he
     for job in map(str, range(3)):
         assert results(here / "cut" / job) == results(here / "whole" / job)
     tables = [
-        [line.split(",")[:-1] for line in (here / name / "summary.csv").read_text().splitlines()]
+        [line.split(",")[:-2] for line in (here / name / "summary.csv").read_text().splitlines()]
         for name in ("cut", "whole")
     ]
     assert tables[0] == tables[1] and tables[0][0][-1] == "sim_seconds"

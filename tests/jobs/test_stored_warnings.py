@@ -86,7 +86,7 @@ def test_each_job_gets_its_own_and_the_shared_warnings(launcher, cli, here):
     listed = (here / "s/warnings.md").read_text().splitlines()
     expected = {
         "- runs 0, 1": ["not a hook", "FutureWarning: an import", "client 1 trains"],
-        "- runs 0, 1, 2, 3": ["the same name", "no run has"],
+        "- all runs": ["the same name", "no run has"],
     }
     for runs, texts in expected.items():
         for text in texts:

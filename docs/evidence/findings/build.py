@@ -42,7 +42,6 @@ from fedlocal.report.tabular.ranked_tables import UNRANKED_COLUMNS
 # The marker names the experiment, unless the page has the same name.
 PART = re.compile(r"(<!-- results (?:(\w+) )?-->\n).*?(?=<!-- end -->)", re.DOTALL)
 PAGES = [*dict.fromkeys(one.page or name for name, one in EXPERIMENTS.items()), "drift_by_depth"]
-EDGE = "§ The best value is at the edge of the grid, so a value outside it may be better.\n"
 
 
 def part(name: str, results: pd.DataFrame) -> str:
@@ -94,8 +93,7 @@ def table(experiment: Experiment, results: pd.DataFrame) -> str:
     for one, row in zip(settings, rows, strict=True):
         if row["mean"].get("at_edge"):
             one[experiment.tuned] += " §"
-    text = _table(experiment, settings, rows)
-    return f"{text}\n{EDGE}" if "§" in text else text
+    return _table(experiment, settings, rows)
 
 
 def crossed(experiment: Experiment, results: pd.DataFrame) -> str:
