@@ -103,12 +103,13 @@ def test_privacy_refuses_a_budget_and_a_schedule_warns(cli):
 def test_a_search_does_not_optimize_the_budget():
     goal = Goal("sim_seconds", 1)
     best = KeepBest("test_loss", "min")
-    sim = build(composed("dataset.validation_fraction=0.1")).simulation
-    assert choose_search_metric(replace(sim, goal=goal), True) == ("validation_accuracy", "max")
-    assert choose_search_metric(replace(sim, goal=goal, keep_best=best), True) == best
+    job = build(composed("dataset.validation_fraction=0.1"))
+    for keep_best, metric in ((None, ("validation_accuracy", "max")), (best, best)):
+        sim = replace(job.simulation, goal=goal, keep_best=keep_best)
+        assert choose_search_metric(replace(job, simulation=sim), True) == metric
     for column, direction in (("null", "maximize"), ("test_loss", "minimize")):
         cfg = composed("goal.metric=sim_seconds", "goal.target=1", f"checkpoint.best={column}")
-        assert choose_search_direction(cfg, "sim_seconds", "auto") == direction
+        assert choose_search_direction("sim_seconds", "auto", _root_=cfg) == direction
 
 
 @pytest.mark.extended
