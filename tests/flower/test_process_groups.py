@@ -71,7 +71,7 @@ def test_nothing_outlives_the_block_when_the_guard_was_killed(tmp_path):
 
 # A shell starts background jobs with SIGINT ignored, and their children inherit that.
 KILLED = """
-import signal, subprocess, sys
+import select, signal, subprocess, sys
 from pathlib import Path
 signal.signal(signal.SIGINT, signal.default_int_handler)
 sys.path.insert(0, {folder!r})
@@ -79,7 +79,9 @@ from process_groups import open_subprocess_group
 with open_subprocess_group(Path({home!r})) as start:
     program = start({sleepers}, stdout=subprocess.PIPE)
     print(program.pid, program.stdout.readline().strip(), flush=True)
-    sys.stdin.read()
+    # Python would not handle a signal that arrives just before a blocking read.
+    while not select.select([sys.stdin], [], [], 0.05)[0]:
+        pass
 """
 
 
