@@ -143,7 +143,7 @@ def _find_best_candidate(cell: GridCell, choice: Choice) -> Candidate:
 def _merge_cells(earlier: Sequence[TunedCell], present: Sequence[TunedCell]) -> list[TunedCell]:
     """Return the earlier cells that no present one replaces, followed by the present ones.
 
-    A cell that has kept its choice also keeps the final runs of seeds that are no longer stated.
+    A cell with an unchanged choice keeps its final runs of seeds that the command does not list.
     """
 
     def identify(cell: TunedCell) -> set[object]:

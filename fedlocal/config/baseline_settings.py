@@ -68,7 +68,7 @@ class TrainingSetup(NamedTuple):
 
     @property
     def is_in_epochs(self) -> bool:
-        """Whether the total of local steps depends on the clients' sizes."""
+        """Return whether the total of local steps depends on the clients' sizes."""
         ends_at_steps = self.cfg.stop_at_steps and OmegaConf.is_interpolation(self.cfg, "rounds")
         return type(self.period) is Epochs and not ends_at_steps
 

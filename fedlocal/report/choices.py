@@ -14,7 +14,7 @@ from fedlocal.utils.run_layout import TUNING
 
 
 class Criterion(NamedTuple):
-    """What decides among the candidates.
+    """The metric, direction and target by which candidates are compared.
 
     Attributes:
         metric: The metric.
@@ -63,7 +63,7 @@ class Choice(NamedTuple):
 
     @property
     def is_decided_by_divergence(self) -> bool:
-        """Whether another candidate would have won by its runs that did not diverge."""
+        """Return whether another candidate would have won by its runs that did not diverge."""
         return max(map(self._rank_results, self.trials)) > self._rank_results(self.best)
 
     @property

@@ -134,7 +134,7 @@ class Series(NamedTuple):
 
     @property
     def has_band(self) -> bool:
-        """Whether to draw the deviations; those of a diverged curve would cover the plot."""
+        """Return whether to draw the deviations, which for a diverged curve cover the plot."""
         return bool(self.deviation) and not self.has_diverged
 
 
