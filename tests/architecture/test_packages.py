@@ -33,7 +33,7 @@ ROOMS = (
     {"api"},
     {"config"},
     {"report"},
-    {"tracking"},
+    {"prediction", "tracking"},
     {"jobs"},
     {"cli", "flower"},
 )

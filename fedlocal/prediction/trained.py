@@ -26,9 +26,13 @@ from fedlocal.data.pixels import Pixels
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.objective.criteria import BinaryCrossEntropy
 from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.report.checkpoint_model import export_checkpoint_for_prediction
-from fedlocal.report.new_inputs import PredictionInputs, read_prediction_inputs, read_preprocessing
-from fedlocal.report.new_outputs import compute_prediction_outputs
+from fedlocal.prediction.checkpoint_model import export_checkpoint_for_prediction
+from fedlocal.prediction.new_inputs import (
+    PredictionInputs,
+    read_prediction_inputs,
+    read_preprocessing,
+)
+from fedlocal.prediction.new_outputs import compute_prediction_outputs
 from fedlocal.report.runs import find_folders_containing, read_runs
 from fedlocal.runs.results.adapter_only import check_not_adapter_only
 from fedlocal.runs.results.client_names import read_client_names

@@ -16,8 +16,8 @@ from fedlocal.config.target_lookup import working_directory_on_sys_path
 from fedlocal.config.user_modules import preserve_sys_modules
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary
 from fedlocal.migrations.weights import Sizes, infer_model_sizes
-from fedlocal.report.new_inputs import get_input_shape_and_classes, read_preprocessing
-from fedlocal.report.trained import build_untrained_model
+from fedlocal.prediction.new_inputs import get_input_shape_and_classes, read_preprocessing
+from fedlocal.prediction.trained import build_untrained_model
 from fedlocal.utils.checks import check_types
 from fedlocal.utils.run_layout import VOCABULARY
 from fedlocal.utils.run_warnings import suppress_warnings

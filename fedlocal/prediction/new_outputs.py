@@ -13,7 +13,7 @@ from fedlocal.objective.scoring.evidence import (
     sums_to_one,
 )
 from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.report.new_inputs import PredictionInputs
+from fedlocal.prediction.new_inputs import PredictionInputs
 from fedlocal.runs.scoring_record import read_scoring_record
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checksums import verify_checksum

@@ -1,0 +1,1 @@
+"""The trained models of run folders: `fedlocal.predict` and `fedlocal.read_checkpoint`."""
