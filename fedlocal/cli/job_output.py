@@ -11,7 +11,7 @@ from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.migrations import read_stored
 from fedlocal.report.analysis.comparable import SCORE_MEANINGS, mask_incomparable_metrics
 from fedlocal.report.analysis.series import read_selected_scores
-from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
+from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.show import (
     format_time_spent,
     show_measured_network_traffic,

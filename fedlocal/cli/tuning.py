@@ -14,7 +14,7 @@ from fedlocal.config.key_roles import MATCHED_JOBS
 from fedlocal.config.overrides import format_override_value, override_key
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.jobs.stored_settings import select_fixed_overrides
-from fedlocal.report.analysis.series import collect_metric_display_names
+from fedlocal.report.analysis.series import list_logged_metrics
 from fedlocal.report.analysis.tuning import compare_candidates
 from fedlocal.report.choices import (
     Choice,
@@ -24,7 +24,8 @@ from fedlocal.report.choices import (
     load_tuning_record,
     save_tuning_record,
 )
-from fedlocal.report.runs import Group, read_run
+from fedlocal.report.runs import read_run
+from fedlocal.report.selection.groups import Group
 from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.plurals import format_count
@@ -131,7 +132,7 @@ def _choose(
         Group("", one.values, tuple(read_run(sweep.folder / name, name) for name in own))
         for own, one in candidates.items()
     ]
-    logged = collect_metric_display_names(groups)
+    logged = list_logged_metrics(groups)
     own = next((key for key in ("client_accuracy_mean", "client_loss_mean") if key in logged), None)
     return compare_candidates(groups, cell.metric or own)
 

@@ -16,8 +16,10 @@ from fedlocal.jobs.provenance import Origin, save_origin
 from fedlocal.jobs.split_record import record_and_compare_user_data
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.migrations import FORMAT
-from fedlocal.report.figures.curves import draw_training_curves
-from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.report.figures.plots import draw_training_curves
+from fedlocal.report.runs import FinishedRun
+from fedlocal.report.selection.groups import Group
+from fedlocal.report.settings import flatten_config_to_strings
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.record.record import RunRecord, save_record
@@ -134,7 +136,8 @@ def write_run_results(
             metadata[PUBLISHED], sim.clients.x.shape, tests
         )
     if is_single_run:
-        run = FinishedRun(folder, summary["name"], result.history, summary)
+        settings = flatten_config_to_strings(summary["config"])
+        run = FinishedRun(folder, summary["name"], result.history, summary, settings)
         mode = None if sim.account is None else OWNER_ONLY_MODE
         write_atomically(
             folder / CURVES, partial(draw_training_curves, [Group(run.label, {}, (run,))]), mode

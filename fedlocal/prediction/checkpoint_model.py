@@ -29,7 +29,7 @@ from fedlocal.data.pixels import Pixels
 from fedlocal.data.tables.preparation import Preparation, read_table_preprocessing
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.prediction.new_inputs import get_input_shape_and_classes, read_preprocessing
-from fedlocal.report.selection.hydra_records import read_hydra_yaml
+from fedlocal.report.runs import read_hydra_yaml
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import (
     can_client_models_differ,

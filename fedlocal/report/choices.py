@@ -115,13 +115,6 @@ class TuningRecord(NamedTuple):
         """Return the choice of each final run, by the name of its folder."""
         return {str(number): cell.choice for cell in self.cells for number in cell.final_runs}
 
-    def list_dependent_keys(self) -> list[str]:
-        """Return the tuned keys, and the keys whose overrides refer to one of them."""
-        references = [f"${{{key}}}" for key in self.keys]
-        overrides = (one for cell in self.cells for one in cell.overrides)
-        referring = [one for one in overrides if any(each in one for each in references)]
-        return [*self.keys, *(one.lstrip("+").partition("=")[0] for one in referring)]
-
 
 def save_tuning_record(sweep_folder: Path, record: TuningRecord) -> None:
     """Write the record of a tuned sweep."""

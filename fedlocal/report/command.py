@@ -13,6 +13,7 @@ from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.escaping import escape_control_characters, is_number
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.outputs import ignore_stdio_errors
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.spelling import ALIAS_PATTERN, match_spelling
 from fedlocal.utils.units import parse_bandwidth, parse_seconds
 
@@ -76,30 +77,23 @@ def main(arguments: list[str] | None = None) -> None:
     ignore_stdio_errors(BrokenPipeError)
     options = _build_parser().parse_args(arguments)
     # These take a second to import, which --help need not wait for.
-    from fedlocal.report.analysis.final_metrics import (
+    from fedlocal.report.analysis.results import (
         explain_unknown_direction,
         get_metric_direction,
         set_metric_directions,
     )
-    from fedlocal.report.analysis.series import is_evaluation_metric
-    from fedlocal.report.figures.palette import build_palette
-    from fedlocal.report.figures.sweep_plots import draw_paper_figure
+    from fedlocal.report.analysis.series import ALL_AXES, is_evaluation_metric
+    from fedlocal.report.figures.plots import draw_paper_figure
+    from fedlocal.report.figures.styles import build_palette
     from fedlocal.report.folder import record_requested_file
+    from fedlocal.report.overview import show_report, show_winner_command
     from fedlocal.report.report import ReportOptions, build_report
-    from fedlocal.report.selection.groups import filter_runs
+    from fedlocal.report.selection.baselines import filter_runs
     from fedlocal.report.selection.unfinished import read_all_runs
-    from fedlocal.report.show import (
-        show_published_comparisons,
-        show_report,
-        show_table,
-        show_winner_command,
-    )
-    from fedlocal.report.tabular.for_paper import build_paper_tables
-    from fedlocal.report.tabular.paper_table import check_table_suffix
-    from fedlocal.report.write import (
-        list_outdated_comparison_notes,
-        write_report,
-    )
+    from fedlocal.report.show import show_lines, show_published_comparisons, show_table
+    from fedlocal.report.tabular.results import build_paper_tables
+    from fedlocal.report.tabular.writers import write_table
+    from fedlocal.report.write import list_outdated_comparison_notes, write_report
 
     try:
         clock = {
@@ -114,9 +108,8 @@ def main(arguments: list[str] | None = None) -> None:
         runs, notes = read_all_runs(options.folders)
         _respell_config_names(options, runs)
         palette = build_palette(runs)
-        runs = set_metric_directions(
-            filter_runs(runs, options.only), options.maximize, options.minimize
-        )
+        runs = filter_runs(runs, options.only)
+        runs = set_metric_directions(runs, options.maximize, options.minimize)
         out_dir = _choose_output_folder(options.out, options.folders, runs, bool(clock))
         if options.by and not options.best:
             raise ValueError(
@@ -127,6 +120,7 @@ def main(arguments: list[str] | None = None) -> None:
                 "--against names the baseline of --compare; give both, as --compare strategy"
                 f" --against {options.against}"
             )
+        requested = [*options.across, *options.panel, *_parse_comma_list(options.heat or "")]
         report_options = ReportOptions(
             options.heat,
             options.metric,
@@ -136,39 +130,29 @@ def main(arguments: list[str] | None = None) -> None:
             options.by,
             options.label,
             options.compare,
-            [*options.across, *options.panel, *_parse_comma_list(options.heat or "")],
+            requested + [options.x] * (options.x not in ALL_AXES),
             palette,
         )
         report = build_report(runs, report_options, options.percent)
         # They may explain why a comparison is refused.
         _print_notes([*notes, *report.notes])
         paper = build_paper_tables(report, options.columns, options.across, options.against)
-        ranked_columns = [
-            key for key in options.columns if is_evaluation_metric(key) and not key.endswith("_std")
-        ]
-        _print_notes(
-            [
-                explain_unknown_direction(key)
-                for key in ranked_columns
-                if not get_metric_direction(key, report.groups)
-            ]
-        )
+        for key in filter(is_evaluation_metric, options.columns):
+            if not key.endswith("_std") and not get_metric_direction(key, report.groups):
+                _print_notes([explain_unknown_direction(key)])
         table = options.table and _resolve_output_path(options.out, options.table)
         write_report(report, out_dir, options.html, paper)
         if table:
-            check_table_suffix(table)
-            paper.results.write(table)
+            write_table(paper.results, table)
             record_requested_file(out_dir, table)
         _print_notes([f"warning of {line}" for line in report.warnings])
         _print_notes(list_outdated_comparison_notes(report, out_dir))
         if options.figure is not None:
-            design = report.figure_options._replace(
-                panels=options.panel, width=_parse_figure_width(options.width)
-            )
+            width = _parse_figure_width(options.width)
+            design = report.figure_options._replace(panels=options.panel, width=width)
             figure = _resolve_output_path(options.out, options.figure)
-            _print_notes(
-                draw_paper_figure(report.displayed_groups, figure, options.y, options.x, design)
-            )
+            notes = draw_paper_figure(report.displayed_groups, figure, options.y, options.x, design)
+            _print_notes(notes)
             record_requested_file(out_dir, figure)
     except (ValueError, OSError) as error:
         _print_notes([str(error)])
@@ -176,26 +160,22 @@ def main(arguments: list[str] | None = None) -> None:
     if table or options.columns or options.across or options.best or options.compare:
         for paper_table in filter(None, [paper.results, paper.comparison]):
             show_table(paper_table)
-        show_published_comparisons(report.published_comparisons, report.figure_options.names)
-        print(escape_control_characters(f"{len(runs)} run{'s' * (len(runs) > 1)} -> {out_dir}"))
+        show_published_comparisons(report.published_comparisons, report.names)
+        show_lines([f"{format_count(len(runs), 'run')} -> {out_dir}"])
     else:
         show_report(report, out_dir)
         show_winner_command(report)
 
 
 def _respell_config_names(options: argparse.Namespace, runs: list[FinishedRun]) -> None:
-    """Rewrite the config names in the command-line options to the spelling that the runs stored.
-
-    Users may thus type either `optimizer` or `optimiser`, for example. `options` is changed in
-    place.
-    """
+    """Change the options to the spelling that the runs stored, such as `optimiser`."""
     if not ALIAS_PATTERN.search(str(options)):
         return
     configs = (flatten(run.summary.get("config", {})) for run in runs)
     names = {name for config in configs for name in _NAME.findall(str(config))}
     names |= {name.rpartition(".")[2] for name in names}
     resolve = partial(_NAME.sub, lambda found: match_spelling(found[0], names))
-    for flag in ("only", "compare", "best", "panel", "across", "heat", "against"):
+    for flag in ("only", "compare", "best", "panel", "across", "heat", "against", "columns"):
         if value := getattr(options, flag):
             resolved = resolve(value) if isinstance(value, str) else [*map(resolve, value)]
             setattr(options, flag, resolved)
@@ -231,11 +211,10 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("folders", nargs="+", type=Path, metavar="DIR")
     parser.add_argument(
-        "--out",
-        type=Path,
+        "--out", type=Path,
         help="output folder (default: DIR; a new folder in reports/ if several folders"
         " are given; DIR-replayed if a clock option is given)",
-    )
+    )  # fmt: skip
     parser.add_argument(
         "--only", action="append", default=[], metavar="KEY=VALUE",
         help="include only the runs with this setting, for example dataset=digits; may"
@@ -245,21 +224,18 @@ def _build_parser() -> argparse.ArgumentParser:
         "--html", action="store_true", help="also write report.html, a single interactive file"
     )
     parser.add_argument(
-        "--heat",
-        metavar="KEY,KEY",
+        "--heat", metavar="KEY,KEY",
         help="settings for the rows and columns of the heat map (default: K,H if both vary)",
-    )
+    )  # fmt: skip
     parser.add_argument(
         "--metric",
         help="metric whose final value the heat map shows (default: test_accuracy, or train_loss)",
     )
     parser.add_argument(
-        "--target",
-        type=float,
-        metavar="ACCURACY",
+        "--target", type=float, metavar="ACCURACY",
         help="rank the configurations by their time to this test accuracy, for example 0.9"
         " (default: the runs' goal.target)",
-    )
+    )  # fmt: skip
     parser.add_argument(
         "--compare", type=_parse_comma_list, default=[], metavar="KEY",
         help="write comparison.csv with the differences between the values of this"
@@ -291,65 +267,49 @@ def _build_parser() -> argparse.ArgumentParser:
         help="print a value, a setting or a metric as this text; may be given several times",
     )  # fmt: skip
     parser.add_argument(
-        "--percent",
-        action="store_true",
+        "--percent", action="store_true",
         help="show accuracies and similar fractions in percent; .csv files and --target keep"
         " fractions",
-    )
+    )  # fmt: skip
     figure = parser.add_argument_group(
         "figure for a paper",
         "Colors and markers distinguish methods; line styles and panels distinguish the other"
         " settings. The command prints the text for the figure's caption.",
     )
     figure.add_argument(
-        "--figure",
-        type=Path,
-        metavar="FILE",
+        "--figure", type=Path, metavar="FILE",
         help="write the figure to this .svg, .pdf or .png file; a name without a"
         " folder goes to --out",
-    )
+    )  # fmt: skip
     figure.add_argument(
-        "--y",
-        default="train_loss",
-        metavar="METRIC",
+        "--y", default="train_loss", metavar="METRIC",
         help="metric on the y axis, or roc or calibration (default: %(default)s)",
-    )
+    )  # fmt: skip
     figure.add_argument(
-        "--x",
-        default="local_steps",
-        metavar="AXIS",
+        "--x", default="local_steps", metavar="AXIS",
         help="quantity on the x axis (default: %(default)s)",
-    )
+    )  # fmt: skip
     figure.add_argument(
-        "--panel",
-        type=_parse_comma_list,
-        default=[],
-        metavar="KEY,KEY",
+        "--panel", type=_parse_comma_list, default=[], metavar="KEY,KEY",
         help="draw one panel for each value of these settings",
-    )
+    )  # fmt: skip
     figure.add_argument(
-        "--width",
-        default="page",
+        "--width", default="page",
         help="width of the figure: column, page or a number of inches (default: %(default)s)",
-    )
+    )  # fmt: skip
     table = parser.add_argument_group(
         "table for a paper",
         "The table shows the settings that vary and the final metrics of the runs.",
     )
     table.add_argument(
-        "--table",
-        type=Path,
-        metavar="FILE",
+        "--table", type=Path, metavar="FILE",
         help="write the table to this .tex or .md file; a name without a folder goes to --out",
-    )
+    )  # fmt: skip
     table.add_argument(
-        "--columns",
-        type=_parse_comma_list,
-        default=[],
-        metavar="METRIC,METRIC",
-        help="metrics to show; rounds, steps, bytes and seconds are the costs of"
-        " reaching --target (default: accuracies and costs)",
-    )
+        "--columns", type=_parse_comma_list, default=[], metavar="METRIC,METRIC",
+        help="metrics and further settings to show; rounds, steps, bytes and seconds are the costs"
+        " of reaching --target (default: accuracies and costs)",
+    )  # fmt: skip
     table.add_argument(
         "--across", type=_parse_comma_list, default=[], metavar="KEY,KEY",
         help="settings that get one column for each value, or the word client for one"
@@ -368,17 +328,7 @@ def _build_parser() -> argparse.ArgumentParser:
 def _choose_output_folder(
     out: Path | None, folders: list[Path], runs: list[FinishedRun], is_retimed: bool
 ) -> Path:
-    """Choose the folder that the report is written to.
-
-    Args:
-        out: The value of `--out`, which takes precedence; or None.
-        folders: The input folders on the command line.
-        runs: The runs found in those folders.
-        is_retimed: Whether simulated times are recomputed, for example for another latency.
-
-    Returns:
-        By default the input folder, or its sibling `NAME-replayed` if times are recomputed. For
-        several input folders, the default is a new folder in reports/.
+    """Return `--out`, else the input folder, or its sibling for recomputed times.
 
     Raises:
         ValueError: Recomputed times would be written into a run's own folder.

@@ -71,14 +71,8 @@ def main(arguments: list[str] | None = None) -> None:
         "folders", nargs="*", type=Path, metavar="DIR", help="(outputs and multirun)"
     )
     folders = parser.parse_args(arguments).folders or [Path(name) for name in DEFAULT_FOLDERS]
-    runs = sorted(
-        (
-            read_run_entry(run_folder)
-            for folder in folders
-            for run_folder in find_run_folders(folder)
-        ),
-        reverse=True,
-    )
+    found = (run_folder for folder in folders for run_folder in find_run_folders(folder))
+    runs = sorted(map(read_run_entry, found), reverse=True)
     if not runs:
         searched = ", ".join(map(str, folders))
         print(escape_control_characters(f"fedlocal-runs: no run in {searched}"), file=sys.stderr)
@@ -97,10 +91,7 @@ def find_run_folders(folder: Path) -> Iterator[Path]:
 
 
 def read_run_entry(folder: Path) -> RunEntry:
-    """Read a run's folder into its row of the `fedlocal-runs` table.
-
-    Unreadable files raise no error; the row then has the state "damaged".
-    """
+    """Read a run's row of the table; unreadable files give the state "damaged"."""
     file = folder / SUMMARY
     try:
         if file.exists():
@@ -108,7 +99,8 @@ def read_run_entry(folder: Path) -> RunEntry:
             state = "diverged" if record.get("diverged") else "finished"
         else:
             row = _read_last_row(folder)
-            state = _read_unfinished_status(folder)
+            state = "failed" if (folder / ERROR).exists() else "interrupted"
+            state = "running" if is_folder_locked(folder) else state
             record = _read_start_settings(folder)
         overrides = to_effective_overrides(
             record.get("overrides") or [], read_effective_setting_changes(record)
@@ -118,7 +110,8 @@ def read_run_entry(folder: Path) -> RunEntry:
         name = str((record.get("config") or {}).get("name") or name)
         hidden = ("name=", "tracking", "baselines=")
         settings = " ".join(one for one in plain if not one.startswith(hidden))
-        result = _format_main_metric(row)
+        metric = next((key for key in RESULT_FORMATS if row.get(key) is not None), None)
+        result = RESULT_FORMATS[metric].format(row[metric]) if metric else ""
         rounds = format_count(row.get("round", 0), "round", ".0f")
     except OSError, ValueError, KeyError, TypeError, AttributeError, yaml.YAMLError:
         name = result = rounds = settings = ""
@@ -144,10 +137,7 @@ def format_run_list(runs: list[RunEntry]) -> list[str]:
 
 
 def _read_start_settings(folder: Path) -> dict[str, Any]:
-    """Read the configuration and overrides that a run stored in origin.json at its start.
-
-    Without that file, the result has only the key `overrides`, read from Hydra's overrides.yaml.
-    """
+    """Read the settings that a run stored at its start, or else only Hydra's overrides."""
     origin = folder / ORIGIN
     if origin.exists():
         return read_stored("origin", origin)
@@ -172,24 +162,3 @@ def _read_last_row(folder: Path) -> dict[str, Any]:
         rows = [*csv.DictReader(text)]
     last = [{key: float(cell) for key, cell in row.items() if cell} for row in rows[-1:]]
     return next(iter(upgrade("metrics", {"rows": last}, file)["rows"]), {})
-
-
-def _read_unfinished_status(folder: Path) -> str:
-    """Return "running" if the run's folder is locked, else "failed" or "interrupted".
-
-    A run has failed if it left an error file.
-    """
-    if is_folder_locked(folder):
-        return "running"
-    return "failed" if (folder / ERROR).exists() else "interrupted"
-
-
-def _format_main_metric(row: dict[str, Any]) -> str:
-    """Format a run's main metric, such as "acc 0.9120", from its last row of metrics.
-
-    The main metric is the first key of `RESULT_FORMATS` with a value; without one, "" is returned.
-    """
-    known = (
-        text.format(row[key]) for key, text in RESULT_FORMATS.items() if row.get(key) is not None
-    )
-    return next(known, "")

@@ -1,102 +1,71 @@
 """Contents of a report on finished runs, before they are drawn or written."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from pathlib import Path
 from typing import Any, NamedTuple
 
-import pandas as pd
-
-from fedlocal.report.analysis.budgets import list_budget_notes
-from fedlocal.report.analysis.by_client import split_groups_by_test_client
-from fedlocal.report.analysis.caveats import mark_missing_runs
-from fedlocal.report.analysis.comparable import drop_incomparable_metrics
-from fedlocal.report.analysis.comparison_keys import (
-    list_unequal_schedule_notes,
-    repeat_groups_over_ignored_keys,
-    split_comparison_keys,
+from fedlocal.config.overrides import is_under_any_key
+from fedlocal.report.analysis.clocks import describe_time_source
+from fedlocal.report.analysis.comparable import (
+    choose_accuracy_metric,
+    drop_incomparable_metrics,
+    find_standardized_columns,
 )
-from fedlocal.report.analysis.dense_broadcast import list_dense_broadcast_notes
-from fedlocal.report.analysis.file_units import find_standardized_columns
-from fedlocal.report.analysis.final_metrics import FinalResults
-from fedlocal.report.analysis.loss_growth import list_loss_growth_notes
-from fedlocal.report.analysis.measured_seconds import (
-    describe_time_source,
-    has_measured_seconds,
-    list_measured_time_notes,
-)
-from fedlocal.report.analysis.series import AXES, read_selected_scores
-from fedlocal.report.analysis.swept_keys import (
-    list_identical_weights_notes,
-    list_unapplied_override_notes,
-)
-from fedlocal.report.analysis.target import (
-    MetricTarget,
+from fedlocal.report.analysis.goals import (
+    TARGET_COSTS,
+    Target,
     choose_target_accuracy,
-    find_common_metric_target,
-    tabulate_target_costs,
-    validate_target_accuracy,
+    find_common_target,
+    list_budget_notes,
 )
+from fedlocal.report.analysis.predictions import split_groups_by_test_client
+from fedlocal.report.analysis.results import Results
+from fedlocal.report.analysis.series import AXES, read_selected_scores
 from fedlocal.report.analysis.tuning import (
-    TuningResult,
-    read_stored_tuning,
+    Tuning,
+    apply_stored_choices,
+    list_tuning_notes,
+    read_stored_choices,
     select_best_hyperparameters,
 )
-from fedlocal.report.analysis.unequal import (
-    list_unequal_condition_notes,
-    list_unequal_training_notes,
+from fedlocal.report.choices import Choice
+from fedlocal.report.figures.heat_maps import choose_heat_map_keys, choose_heat_map_metric
+from fedlocal.report.figures.styles import FigureOptions, Palette, build_palette
+from fedlocal.report.names import DisplayNames, name_own_methods, parse_labels
+from fedlocal.report.notes import runs as run_notes
+from fedlocal.report.notes.keys import note_identical_weights, note_unapplied_keys
+from fedlocal.report.notes.protocols import (
+    note_unequal_conditions,
+    note_unequal_schedules,
+    note_unequal_training,
 )
-from fedlocal.report.analysis.update_shares import list_site_update_share_notes
-from fedlocal.report.figures.heat_maps import (
-    choose_default_heat_map_metric,
-    choose_heat_map_keys,
-    explain_skipped_heat_maps,
-)
-from fedlocal.report.figures.lines import DEFAULT_FIGURE_OPTIONS, FigureOptions
-from fedlocal.report.figures.palette import Palette, build_palette
-from fedlocal.report.method_names import find_custom_strategies
-from fedlocal.report.overrides import (
-    add_per_strategy_keys,
-    flatten_config_to_strings,
-    get_run_setting_text,
-)
-from fedlocal.report.printing import DisplayNames, read_strategy_display_names
-from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.report.notes.provenance import note_provenance, note_superseded_rules
+from fedlocal.report.runs import FinishedRun, add_to_summary
 from fedlocal.report.selection.baselines import (
-    hide_derived_overrides,
+    hide_derived_keys,
     list_baselines_under_their_jobs,
+    repeat_groups_over_ignored_keys,
 )
-from fedlocal.report.selection.conditions import (
-    expose_differing_conditions,
-    expose_method_names,
-    expose_requested_keys,
-)
+from fedlocal.report.selection.columns import list_stated_keys, mark_per_strategy_keys
+from fedlocal.report.selection.conditions import ComparisonKeys, split_comparison_keys
 from fedlocal.report.selection.groups import (
+    Group,
+    add_selected_conditions,
     group_runs,
-    list_mixed_dataset_notes,
-    list_seed_and_fold_mismatch_notes,
-    list_tuning_privacy_cost_notes,
-    list_unequal_train_size_notes,
-    mark_data_versions,
-    select_finished_groups,
+    list_settings,
+    mark_missing_runs,
 )
-from fedlocal.report.selection.lengths import (
-    drop_unused_round_limits,
-    tag_runs_with_schedule_length,
-)
-from fedlocal.report.selection.record_notes import (
-    list_provenance_mismatch_notes,
+from fedlocal.report.selection.lengths import drop_unused_round_limits, mark_original_lengths
+from fedlocal.report.selection.versions import (
+    load_records,
     mark_code_versions,
+    mark_data_versions,
+    mark_superseded_rules,
 )
-from fedlocal.report.selection.scoring_notes import list_scoring_notes
-from fedlocal.report.selection.stored_warnings import list_warnings
-from fedlocal.report.selection.superseded_rules import (
-    list_lost_client_notes,
-    list_superseded_rule_notes,
-    tag_runs_with_superseded_rules,
-)
+from fedlocal.report.settings import REPEAT
 from fedlocal.report.tabular.published import PublishedComparison, compare_with_published
-from fedlocal.report.tabular.tables import tabulate_groups, tabulate_runs
 
 AUTOMATIC_TARGET = (
     "the best accuracy that at least half of the configurations reach with all their seeds, rounded"
@@ -110,14 +79,13 @@ class ReportOptions(NamedTuple):
     Attributes:
         heat: "KEY,KEY" of the heat map's rows and columns.
         metric: Final metric that the heat map shows.
-        target: Target accuracy for the time-to-accuracy table; None chooses one.
-        clock: Settings such as latency and bandwidth with which the simulated times are recomputed;
-            None keeps the recorded times.
+        target: Target accuracy; None chooses one.
+        clock: Settings such as latency and bandwidth with which the simulated times are recomputed.
         best: Hyperparameters whose best values are selected for each method.
         by: Metric for that selection; None for a validation metric.
         labels: Display names, each "NAME=TEXT".
-        compared: Config keys that identify the compared methods, such as `strategy`.
-        requested: Further keys that options name, which get a column even if nobody typed them.
+        compared: Keys that identify the compared methods, such as `strategy`.
+        requested: Further keys that options name, which get a column if they vary.
         palette: The colors of the methods; None assigns them to those of the report's runs.
     """
 
@@ -135,40 +103,58 @@ class ReportOptions(NamedTuple):
 
 @dataclass(frozen=True)
 class Report:
-    """The runs of a report, with the data for its tables and figures.
+    """The runs of a report, with what its tables and figures need.
 
     Attributes:
+        options: The user's options.
         runs: All runs, with recomputed simulated times if the user gave clock options.
         groups: Runs by configuration.
-        run_table: Settings and final metrics of each run.
-        group_table: Settings of each group, with the mean and deviation of its final metrics.
-        target: Target accuracy for time-to-accuracy; None without a test accuracy.
+        tuning: How `tune=` or `--best` has chosen the groups; or None.
+        target: The target for the costs; None without a test accuracy.
         target_reason: Text that says how the target was chosen.
-        target_table: Each group's cost of reaching the target; None without a target.
-        heat_map_keys: Config keys of the heat map's rows and columns; None if no map is drawn.
+        heat_map_keys: Keys of the heat map's rows and columns; None if no map is drawn.
         metric: Metric of the heat map.
+        figure_options: Display names, colors, and the compared settings.
         notes: Caveats for comparing the runs.
-        figure_options: Display names, and the compared settings.
-        tuning: The choices of `tune=` or `--best`, which determined `groups`; or None.
     """
 
+    options: ReportOptions
     runs: list[FinishedRun]
     groups: list[Group]
-    run_table: pd.DataFrame
-    group_table: pd.DataFrame
-    target: float | None
+    tuning: Tuning | None
+    target: Target | None
     target_reason: str
-    target_table: pd.DataFrame | None
     heat_map_keys: tuple[str, str] | None
     metric: str
+    figure_options: FigureOptions
     notes: list[str]
-    figure_options: FigureOptions = DEFAULT_FIGURE_OPTIONS
-    tuning: TuningResult | None = None
+
+    @property
+    def names(self) -> DisplayNames:
+        """The display names."""
+        return self.figure_options.names
 
     @property
     def has_stated_target(self) -> bool:
-        """Return whether the user has set the target, which then ranks the configurations."""
+        """Whether the user has set the target, which then ranks the configurations."""
         return self.target is not None and self.target_reason != AUTOMATIC_TARGET
+
+    @property
+    def tuned_keys(self) -> list[str]:
+        """The keys whose values were chosen for each group."""
+        return [*self.tuning.keys] if self.tuning else []
+
+    @cached_property
+    def implied_keys(self) -> list[str]:
+        """The keys that only follow from the shown or the tuned settings."""
+        shown = (*self.groups[0].settings, *self.tuned_keys)
+        return [key for key in self.groups[0].all_settings if key not in shown]
+
+    @cached_property
+    def run_keys(self) -> list[str]:
+        """The settings in the table of runs."""
+        keys = dict.fromkeys([*list_stated_keys(self.runs), *self.groups[0].all_settings])
+        return [key for key in keys if key != REPEAT]
 
     @cached_property
     def displayed_groups(self) -> list[Group]:
@@ -176,14 +162,14 @@ class Report:
         return repeat_groups_over_ignored_keys(self.groups)
 
     @cached_property
-    def heat_groups(self) -> list[Group]:
-        """The groups for heat maps, with the keys that identify a method merged where possible."""
-        return _relabel_heat_map_groups(self.groups, self.figure_options.names, self.heat_map_keys)
-
-    @cached_property
     def published_comparisons(self) -> list[PublishedComparison]:
         """Comparisons of the groups with the published results that their recipes state."""
         return compare_with_published(self.groups)
+
+    @cached_property
+    def warnings(self) -> list[str]:
+        """Each distinct warning that the runs have stored, with its runs."""
+        return run_notes.list_warnings(self.runs)
 
     @cached_property
     def comparability_notes(self) -> list[str]:
@@ -194,42 +180,39 @@ class Report:
     def ranking_notes(self) -> list[str]:
         """Notes under the ranking, in which the lengths of the runs are a result."""
         notes = self._list_comparability_notes(with_length=False)
-        return notes + list_tuning_privacy_cost_notes(self.runs)
-
-    def _list_comparability_notes(self, with_length: bool) -> list[str]:
-        rows = [group.settings for group in self.displayed_groups]
-        names = self.figure_options.names
-        comparison_keys = split_comparison_keys(
-            rows, [k for k in self.figure_options.compared if k in rows[0]]
-        )
-        finished = select_finished_groups(self.displayed_groups)
-        return [
-            *list_loss_growth_notes(self.runs),
-            *list_lost_client_notes(self.runs),
-            *list_superseded_rule_notes(self.groups),
-            *list_unapplied_override_notes(self.runs),
-            *list_identical_weights_notes(self.runs),
-            *list_budget_notes(self.runs),
-            *list_provenance_mismatch_notes(select_finished_groups(self.groups)),
-            *list_unequal_condition_notes(self.displayed_groups, comparison_keys, names),
-            *list_unequal_training_notes(finished, comparison_keys, names, with_length),
-            *list_dense_broadcast_notes(self.runs, names),
-            *list_site_update_share_notes(self.runs),
-        ]
-
-    @cached_property
-    def warnings(self) -> list[str]:
-        """Each distinct warning that the runs have stored, with its runs."""
-        return list_warnings(self.runs)
+        return [*notes, *run_notes.note_privacy_cost_of_choice(self.runs)]
 
     @property
     def run_table_notes(self) -> list[str]:
         """Notes under the table of runs, with the privacy cost of selecting one run."""
-        return self.comparability_notes + list_tuning_privacy_cost_notes(self.runs)
+        return [*self.comparability_notes, *run_notes.note_privacy_cost_of_choice(self.runs)]
+
+    def split_keys(self, groups: Sequence[Group]) -> ComparisonKeys:
+        """Return the keys of the methods and of the conditions among these groups."""
+        return split_comparison_keys(list_settings(groups), self.figure_options.compared)
+
+    def _list_comparability_notes(self, with_length: bool) -> list[str]:
+        groups = self.displayed_groups
+        keys = self.split_keys(groups)
+        return [
+            *run_notes.note_grown_losses(self.runs),
+            *run_notes.note_lost_clients(self.runs),
+            *note_superseded_rules(self.groups),
+            *note_unapplied_keys(self.runs),
+            *note_identical_weights(self.runs),
+            *list_budget_notes(self.runs),
+            *note_provenance([group for group in self.groups if group.is_finished]),
+            *note_unequal_conditions(list_settings(groups), keys, self.names),
+            *note_unequal_training(
+                [x for x in groups if x.is_finished], keys, self.names, with_length
+            ),
+            *run_notes.note_dense_broadcasts(self.runs, self.names),
+            *run_notes.note_update_shares(self.runs),
+        ]
 
 
 def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool = False) -> Report:
-    """Group the runs by configuration, and compute a report's tables and notes; write no files.
+    """Group the runs by configuration, and collect a report's notes; write no files.
 
     With `percent`, accuracies and similar fractions are displayed in percent.
 
@@ -237,206 +220,109 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         ValueError: An option does not fit the runs; the message lists the valid values.
     """
     palette = options.palette or build_palette(runs)
-    runs = [
-        run._replace(summary=run.summary | read_selected_scores(run.summary, run.history))
-        for run in runs
-    ]
-    runs, notes = _apply_clock_changes([*map(hide_derived_overrides, runs)], options.clock)
-    runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
-    notes = notes + new_notes
-    runs, new_notes = mark_data_versions(mark_code_versions(runs))
-    runs = expose_requested_keys(runs, options.requested)
-    runs, compared = expose_differing_conditions(expose_method_names(runs), options.compared)
-    runs, compared, schedule_notes = tag_runs_with_schedule_length(runs, compared)
-    runs = tag_runs_with_superseded_rules(runs, options.best)
+    runs, notes = _prepare_runs(runs, options)
+    runs, compared, length_notes = mark_original_lengths(runs, options.compared)
+    tuned_keys, choices = read_stored_choices(runs)
+    runs, rule_keys = mark_superseded_rules(runs, options.best)
     uncapped, limit_notes = drop_unused_round_limits(list_baselines_under_their_jobs(runs))
-    groups = group_runs(uncapped)
-    notes += [*new_notes, *schedule_notes, *limit_notes]
-    names = _build_display_names(options.labels, groups)
-    standardized = find_standardized_columns(run.summary for run in runs)
-    names = replace(
-        names, percent=percent, standardized=standardized, time_kind=describe_time_source(runs)
-    )
-    if options.best and len(select_finished_groups(groups)) < len(groups):
+    notes += length_notes + limit_notes
+    requested = [*options.requested, *compared, *rule_keys]
+    groups = group_runs(uncapped, requested, [*tuned_keys, *options.best])
+    compared = add_selected_conditions(groups, compared)
+    names = _build_display_names(runs, groups, options.labels, percent)
+    if options.best and not all(group.is_finished for group in groups):
         notes.append("--best leaves out the unfinished runs")
-    tuned = _apply_tuning(groups, options)
-    groups = mark_missing_runs(groups if tuned is None else tuned.groups)
-    notes += list_seed_and_fold_mismatch_notes(groups)
-    if tuned is not None:
-        tuned = tuned._replace(groups=groups)
-        notes += tuned.notes
-    rows = [group.settings for group in repeat_groups_over_ignored_keys(groups)]
-    notes += list_unequal_schedule_notes(
-        rows, split_comparison_keys(rows, [key for key in compared if key in rows[0]])
-    )
-    heat_keys = choose_heat_map_keys(
-        groups if options.heat else names.relabel_groups(groups), options.heat
-    )
-    heat_groups = _relabel_heat_map_groups(groups, names, heat_keys)
-    is_automatic = options.heat is None
-    if heat_keys is not None and (
-        reason := explain_skipped_heat_maps(heat_groups, heat_keys, is_automatic)
-    ):
-        if options.heat is not None:
-            raise ValueError(reason)
-        heat_keys = None
-        notes = [*notes, reason]
-    target, reason = _choose_metric_target(select_finished_groups(groups) or groups, options.target)
-    has_time_per_example = options.clock is not None and "seconds_per_example" in options.clock
-    remarks = list_mixed_dataset_notes(runs) + list_unequal_train_size_notes(runs) + notes
-    remarks += list_scoring_notes(runs) + list_measured_time_notes(runs)
-    if any(run.summary.get("best_round") for run in runs):
-        remarks.append("the scores of a run that selects a best round are those of that round")
-    if not has_time_per_example:
-        remarks += _list_batch_size_timing_notes(runs)
-    return Report(
-        runs,
-        groups,
-        tabulate_runs(runs),
-        tabulate_groups(groups if tuned is None else tuned.groups_with_best_values),
-        target,
-        reason,
-        None if target is None else tabulate_target_costs(groups, target),
-        heat_keys,
-        _choose_heat_map_metric(groups, options.metric),
-        remarks,
-        FigureOptions(names=names, compared=compared, palette=palette),
-        tuned,
-    )
-
-
-def _apply_tuning(groups: list[Group], options: ReportOptions) -> TuningResult | None:
-    """Return the choices of tuned sweeps, or else make those of `--best`; None without either."""
-    if (stored := read_stored_tuning(groups)) is None:
-        return (
-            select_best_hyperparameters(groups, options.best, options.by) if options.best else None
-        )
-    if options.by or not stored.best_values[0].keys() >= {*options.best}:
-        raise ValueError(
-            f"tune= has already chosen {' and '.join(stored.best_values[0])} on other seeds; leave"
-            " out --best, or list all keys in tune=[...] of a new sweep"
-        )
-    return stored._replace(has_other_clock=bool(options.clock))
-
-
-def _relabel_heat_map_groups(
-    groups: list[Group], names: DisplayNames, axis_keys: tuple[str, str] | None
-) -> list[Group]:
-    """Return the groups of runs for a heat map, with each method named by `strategy` alone.
-
-    For example, `fedopt` with the optimizer `adam` becomes `fedadam`. If that would change a
-    setting other than `strategy` among the map's axes, `axis_keys`, the groups are returned
-    unchanged.
-    """
-    merged = names.relabel_groups(groups)
-    pairs = [*zip(merged, groups, strict=True)]
-    changed = (key for key in axis_keys or () if key != "strategy")
-    if any(one.settings.get(key) != old.settings[key] for key in changed for one, old in pairs):
-        return groups
-    return merged
-
-
-def _build_display_names(label_arguments: Sequence[str], groups: list[Group]) -> DisplayNames:
-    """Build the display names from the `--label` arguments and the runs' custom strategies."""
-    runs = [run for group in groups for run in group.runs]
-    custom = find_custom_strategies(runs, read_strategy_display_names())
-    allowed = (
-        {*_list_labelable_names(groups), *custom.names, *custom.names.values()}
-        if label_arguments
-        else ()
-    )
-    return replace(
-        DisplayNames.from_label_arguments(label_arguments, allowed), custom_strategies=custom
-    )
-
-
-def _list_labelable_names(groups: list[Group]) -> set[str]:
-    """Return the valid NAMEs for `--label NAME=TEXT`: config keys and values, metrics and axes."""
-    rows = [group.settings for group in (*groups, *split_groups_by_test_client(groups))]
-    keys = {name for key in rows[-1] for name in (key, key.rpartition(".")[2])}
-    values = {value for row in rows for value in row.values()}
-    return {*keys, *values, *FinalResults(groups, 1.0).metrics, *(axis.key for axis in AXES)}
-
-
-def _list_batch_size_timing_notes(runs: list[FinishedRun]) -> list[str]:
-    """Return a report note if runs with different batch sizes get the same simulated step time.
-
-    This happens if no run sets `clock.seconds_per_example`. Otherwise the list is empty.
-    """
-    runs = [run for run in runs if not has_measured_seconds(run)]
-    # The time of a step is for the smallest size of a list.
-    lists = (get_run_setting_text(run, "batch_size").strip("[]").split(",") for run in runs)
-    sizes = dict.fromkeys(min(each, key=lambda size: (len(size), size)) for each in lists)
-    if len(sizes) < 2 or any(
-        get_run_setting_text(run, "clock.seconds_per_example") for run in runs
-    ):
-        return []
-    return [
-        f"simulated seconds are the same for a step with batch_size={' and '.join(sizes)}; set"
-        " clock.seconds_per_example, or pass --seconds-per-example to fedlocal-report"
-    ]
-
-
-def _apply_clock_changes(
-    runs: list[FinishedRun], clock_overrides: dict[str, Any] | None
-) -> tuple[list[FinishedRun], list[str]]:
-    """Recompute the runs' simulated times with other clock settings, such as latency or bandwidth.
-
-    Returns:
-        The updated runs, and notes for the user on the recomputation. If `clock_overrides` is empty
-        or None, the runs are unchanged and there are no notes.
-    """
-    if not clock_overrides:
-        return runs, []
-    # A clock imports torch.
-    from fedlocal.report.analysis.retimed import (
-        format_skip_reasons,
-        list_extrapolation_warnings,
-        retime_runs,
-    )
-
-    runs, left_out = retime_runs(runs, clock_overrides)
-    settings = ", ".join(
-        f"{key}={value}" for key, value in flatten_config_to_strings(clock_overrides).items()
-    )
+    groups, tuning = _apply_tuning(groups, tuned_keys, choices, options)
+    groups, missing_notes = mark_missing_runs(groups)
+    notes += missing_notes + (list_tuning_notes(tuning, groups) if tuning else [])
+    rows = list_settings(repeat_groups_over_ignored_keys(groups))
+    notes += note_unequal_schedules(rows, split_comparison_keys(rows, compared))
+    heat_keys, heat_notes = choose_heat_map_keys(groups, names, options.heat)
     notes = [
-        f"simulated seconds are recomputed for a clock with {settings}, instead of the runs' own"
-        " clock"
+        *run_notes.note_mixed_datasets(runs),
+        *run_notes.note_unequal_train_sizes(runs),
+        *notes,
+        *heat_notes,
+        *run_notes.note_scoring(runs),
+        *run_notes.note_measured_times(runs),
+        *run_notes.note_best_rounds(runs),
+        *run_notes.note_free_batches(runs),
     ]
-    notes += list_extrapolation_warnings([run for run in runs if run.label not in left_out])
-    if left_out:
-        reasons = format_skip_reasons(left_out)
-        notes.append(
-            f"some runs have no simulated seconds, since they cannot be timed again: {reasons}"
-        )
-    return runs, notes
+    target, reason = _choose_target([x for x in groups if x.is_finished] or groups, options.target)
+    metric = choose_heat_map_metric(groups, options.metric)
+    design = FigureOptions(names=names, compared=compared, palette=palette)
+    return Report(options, runs, groups, tuning, target, reason, heat_keys, metric, design, notes)
 
 
-def _choose_metric_target(groups: list[Group], requested: float | None) -> tuple[float | None, str]:
-    """Return (target for time to accuracy, description of how it was chosen).
+def _prepare_runs(
+    runs: list[FinishedRun], options: ReportOptions
+) -> tuple[list[FinishedRun], list[str]]:
+    """Give the runs their reported scores and times, and mark their versions; also return notes."""
+    runs = [add_to_summary(run, read_selected_scores(run.summary, run.history)) for run in runs]
+    runs, clock_notes = [*map(hide_derived_keys, runs)], list[str]()
+    if options.clock:
+        # A clock imports torch.
+        from fedlocal.report.analysis.retimed import retime_runs
 
-    The target is `requested`, else the runs' `goal.target`, else an accuracy that half of the
-    groups reach.
-    """
+        runs, clock_notes = retime_runs(runs, options.clock)
+    runs, metric_notes = drop_incomparable_metrics(mark_per_strategy_keys(runs))
+    runs, data_notes = mark_data_versions(mark_code_versions(runs, load_records(runs)))
+    return runs, clock_notes + metric_notes + data_notes
+
+
+def _apply_tuning(
+    groups: list[Group], keys: Sequence[str], choices: Mapping[Path, Choice], options: ReportOptions
+) -> tuple[list[Group], Tuning | None]:
+    """Apply the choices of tuned sweeps, or else make those of `--best`."""
+    keys = [key for key in groups[0].settings if is_under_any_key(key, keys)]
+    if keys and (merged := apply_stored_choices(groups, keys, choices)):
+        if options.by or not {*keys} >= {*options.best}:
+            raise ValueError(
+                f"tune= has already chosen {' and '.join(keys)} on other seeds; leave out --best,"
+                " or list all keys in tune=[...] of a new sweep"
+            )
+        return merged, Tuning(keys, has_fresh_seeds=True)
+    if not options.best:
+        return groups, None
+    chosen = select_best_hyperparameters(groups, options.best, options.by)
+    return chosen, Tuning(options.best, has_fresh_seeds=False)
+
+
+def _build_display_names(
+    runs: list[FinishedRun], groups: list[Group], label_arguments: Sequence[str], percent: bool
+) -> DisplayNames:
+    names = name_own_methods(runs)
+    allowed = {*names.own_methods, *names.own_methods.values(), *AXES, *TARGET_COSTS}
+    if label_arguments:
+        allowed.update(Results(groups).list_measures(None))
+        parts = list_settings(split_groups_by_test_client(groups))
+        for row in (*parts, *(group.all_settings for group in groups)):
+            allowed.update(row, row.values(), (key.rpartition(".")[2] for key in row))
+    return replace(
+        names,
+        custom_labels=parse_labels(label_arguments, allowed),
+        percent=percent,
+        standardized=find_standardized_columns(run.summary for run in runs),
+        time_kind=describe_time_source(runs),
+    )
+
+
+def _choose_target(groups: list[Group], requested: float | None) -> tuple[Target | None, str]:
+    """Return the target of `--target`, else of the runs' goal, else an automatic one; and why."""
     automatic = choose_target_accuracy(groups)
-    if requested is None:
-        # A run that ended at its goal might have reached more.
-        goal = find_common_metric_target(groups)
-        has_diverged = any(run.diverged for group in groups for run in group.runs)
-        if isinstance(goal, MetricTarget) or (goal and (automatic is not None or has_diverged)):
-            return goal, "goal.target of the runs"
-        return automatic, AUTOMATIC_TARGET
-    if automatic is None:
-        raise ValueError("--target needs a test accuracy, and no run has one in all of its seeds")
-    return validate_target_accuracy(requested), "given with --target"
-
-
-def _choose_heat_map_metric(groups: list[Group], requested: str | None) -> str:
-    """Return the metric given with `--metric`, or a default; raise ValueError if no run has it."""
-    if requested is None:
-        return choose_default_heat_map_metric(groups)
-    values = [item for group in groups for run in group.runs for item in run.summary.items()]
-    known = dict.fromkeys(key for key, value in values if type(value) in (int, float))
-    if requested not in known:
-        raise ValueError(f"--metric must be one of {', '.join(known)}, got {requested!r}")
-    return requested
+    if requested is not None:
+        if automatic is None:
+            raise ValueError(
+                "--target needs a test accuracy, and no run has one in all of its seeds"
+            )
+        if not 0 < requested <= 1:
+            raise ValueError(
+                f"--target must be a fraction in (0, 1], got {requested:g}; 0.9 is 90 %"
+            )
+        return automatic._replace(value=requested), "given with --target"
+    # A run that ended at its goal might have reached more.
+    goal = find_common_target(groups)
+    has_accuracy = automatic is not None or any(group.diverged for group in groups)
+    if goal and (goal.metric != choose_accuracy_metric(groups) or (goal.value and has_accuracy)):
+        return goal, "goal.target of the runs"
+    return automatic, AUTOMATIC_TARGET

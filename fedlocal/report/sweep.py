@@ -1,8 +1,6 @@
 """Report at the end of a sweep, in its folder and on the terminal."""
 
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -34,13 +32,10 @@ class SweepReport(Callback):
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
         """Write the tables and figures of the jobs."""
         # Every command imports this file, and few end a sweep.
+        from fedlocal.report.overview import show_report, show_winner_command
         from fedlocal.report.report import ReportOptions, build_report
         from fedlocal.report.runs import find_folders_containing, read_runs
-        from fedlocal.report.show import show_report, show_winner_command
-        from fedlocal.report.write import (
-            list_outdated_comparison_notes,
-            update_report,
-        )
+        from fedlocal.report.write import list_outdated_comparison_notes, update_report
 
         folder = Path(config.hydra.sweep.dir)
         if find_folders_containing([folder], SUMMARY):
@@ -51,21 +46,15 @@ class SweepReport(Callback):
             show_report(report, folder)
             show_failed_jobs(folder / FAILED)
             show_winner_command(report)
-            with _exit_if_refused():
+            try:
                 update_report(report, folder)
+            except FileRefused as error:
+                # Hydra would turn the exception into a warning.
+                print(escape_control_characters(f"fedlocal: {error}"), file=sys.stderr)
+                sys.exit(2)
         elif "submitit_folder" in config.hydra.launcher:
             # Its jobs have printed their errors into their own files.
             show_failed_jobs(folder / FAILED)
-
-
-@contextmanager
-def _exit_if_refused() -> Iterator[None]:
-    """End the command at a refused file; Hydra would turn the exception into a warning."""
-    try:
-        yield
-    except FileRefused as error:
-        print(escape_control_characters(f"fedlocal: {error}"), file=sys.stderr)
-        sys.exit(2)
 
 
 def show_failed_jobs(file: Path) -> None:
@@ -74,13 +63,9 @@ def show_failed_jobs(file: Path) -> None:
     This repeats their errors, which may have scrolled far above the table of results.
     """
     lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
-    jobs = sorted((line.partition(" in ")[2] for line in lines), key=_parse_job_number)
+    # Each reads "job 1 (lr=-1): ...".
+    jobs = [line.partition(" in ")[2] for line in lines]
     if jobs:
         print("fedlocal: without a result:", file=sys.stderr)
-    for job in jobs:
+    for job in sorted(jobs, key=lambda job: int(job.split()[1].rstrip(":"))):
         print(f"  {job}", file=sys.stderr)
-
-
-def _parse_job_number(job: str) -> int:
-    """Extract the job number from a failure message such as "job 1 (lr=-1): ..."."""
-    return int(job.split()[1].rstrip(":"))

@@ -6,8 +6,8 @@ import pytest
 
 from fedlocal import Method
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import filter_runs
-from tests.support.report.html_tables import report
+from fedlocal.report.selection.baselines import filter_runs
+from tests.support.report.tables import report
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("no_sweep_report")]

@@ -14,7 +14,7 @@ import partitions
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.jobs.provenance import load_origin
-from fedlocal.report.answer.ranking import rank_configurations
+from fedlocal.report.ranking import rank_configurations
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_rows, read_runs
 from fedlocal.runs.callbacks import checkpoints

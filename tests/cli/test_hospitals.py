@@ -73,7 +73,6 @@ def test_a_folder_has_its_clients_however_it_is_written(cli, here, hospitals, mo
         (["dataset.path=h_0", "lr=0.1,0.2"], [("natural", 2)] * 2),
     ],
 )
-@pytest.mark.usefixtures("no_figures")
 def test_each_job_of_a_sweep_decides(cli, here, hospitals, swept, found):
     pd.concat(hospitals, names=["site"]).reset_index(0).to_csv(here / "h_1", index=False)
     given = ("-m", "dataset=csv", *swept, "partition.min_size=1", *QUICK, "hydra.sweep.dir=sweep")
@@ -133,7 +132,6 @@ def test_table_1_of_many_clients_and_of_numbers(cli, here):
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("no_figures")
 def test_table_1_of_a_partition(cli, here, hospitals):
     given = ("dataset=csv", "dataset.path=h_0/south.csv", "K=2", "partition=iid", *QUICK)
     cli(*given, "dataset.limit=50", "dataset.group=false", "hydra.run.dir=run")

@@ -17,9 +17,9 @@ from fedlocal.config.compose import compose_overrides
 from fedlocal.config.model import build_model_factory
 from fedlocal.jobs import run_files
 from fedlocal.models import mlp
-from fedlocal.report.figures.curves import draw_training_curves
+from fedlocal.report.figures.plots import draw_training_curves
 from fedlocal.report.runs import read_runs
-from fedlocal.report.tabular.tables import tabulate_runs
+from fedlocal.report.tabular.csv_files import tabulate_runs
 from fedlocal.rounds.attacks import NoAttack
 from fedlocal.rounds.extensions.attack import get_attack
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
@@ -320,7 +320,7 @@ def test_a_diverged_run_leaves_strict_json(cli, here):
     assert summary["diverged"] and summary["train_loss"] is None
     assert "a smaller lr" in summary["divergence"] and summary["round"] < 8
     assert (here / "run/curves.png").exists()
-    (row,) = tabulate_runs(read_runs([here / "run"])).to_dict("records")
+    (row,) = tabulate_runs(read_runs([here / "run"]))
     assert isnan(row["train_loss"]) and row["test_accuracy"] is None
 
 

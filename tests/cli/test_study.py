@@ -12,7 +12,7 @@ from fedlocal.config.compose import compose
 from fedlocal.config.data import build_dataset
 from fedlocal.report import write
 from fedlocal.report.command import main as report
-from fedlocal.report.figures.lines import save_png
+from fedlocal.report.figures.drawing import draw_plot
 from fedlocal.runs.results.predictions_file import load_predictions
 from tests.support.real_data import find_real_data
 from tests.support.report.folders import cells
@@ -142,14 +142,14 @@ def test_predictions_are_those_of_the_evaluation(table, summary, here, method):
 
 
 def test_a_study_by_two_commands(table, cli, here, capsys, monkeypatch):
-    monkeypatch.setattr(write, "save_png", save_png)
+    monkeypatch.setattr(write, "draw_plot", draw_plot)
     given = "strategy=fedprox", "strategy.mu=0.1", "dataset.folds=2", "dataset.fold=0,1"
     outcome = cli(*TABLE, *QUICK, *given, "baselines=true", "hydra.sweep.dir=study")
     assert outcome.code == 0 and "6 runs -> study" in outcome.out, outcome.err
     assert "\nstrategy=pooled dataset.fold=1  " in outcome.out, outcome.out
     report(["study", "--table", "study/t.md", "--across", "client", "--compare", "strategy"])
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
-    assert lines[0] == ["method", "mu", "east", "north", "west", "all"]
+    assert lines[0] == ["method", "east", "north", "west", "all"]
     assert [line[0] for line in lines[1:7]] == [
         "FedProx",
         "Pooled",
@@ -240,7 +240,6 @@ def test_missing_values_are_counted_and_are_no_reference(table, summary):
     assert ours.against["smokes(missing)"] == "never" and ours.filled["weight"] == 40
 
 
-@pytest.mark.usefixtures("no_figures")
 def test_the_result_of_a_held_out_site_is_that_on_the_site(table, cli, here, capsys):
     given = "dataset.held_out=east,west", "dataset.validation_fraction=0.2", "lr=0.1,1"
     assert cli(*TABLE, *QUICK, *given, "baselines=true", "hydra.sweep.dir=s").code == 0
@@ -255,7 +254,6 @@ def test_the_result_of_a_held_out_site_is_that_on_the_site(table, cli, here, cap
     assert head == ["method", "east", "west"] and ["east alone", "-"] in [row[:2] for row in rows]
 
 
-@pytest.mark.usefixtures("no_figures")
 def test_runs_on_a_table_that_has_changed_stay_apart(table, cli, here, capsys):
     sweep = "-m", *TABLE, *QUICK, "seed=0,1", "evaluate.clients=true", "hydra.sweep.dir=s"
     assert cli(*sweep).code == cli(*sweep, "strategy=fedavg").code == 0

@@ -8,10 +8,10 @@ from omegaconf import OmegaConf
 from fedlocal.cli.sweep_keys import drop_target_from_builtin_jobs
 from fedlocal.report import write
 from fedlocal.report.command import main as report
-from fedlocal.report.figures.curves import draw_training_curves
+from fedlocal.report.figures.plots import draw_training_curves
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
-from fedlocal.report.tabular.tables import tabulate_runs
+from fedlocal.report.tabular.csv_files import tabulate_runs
 from fedlocal.rounds import single_round
 from tests.support.paths import ROOT
 
@@ -218,7 +218,7 @@ def test_runs_are_in_the_order_of_their_numbers(tmp_path):
 def test_a_key_that_only_some_runs_were_told_has_its_default_in_the_others(tmp_path):
     finished_run(tmp_path / "a", "strategy=vrl_sgd", "model.hidden=[128]")
     finished_run(tmp_path / "b", "partition.alpha=5")
-    first, second = tabulate_runs(read_runs([tmp_path])).to_dict("records")
+    first, second = tabulate_runs(read_runs([tmp_path]))
     assert (first["strategy"], second["strategy"]) == ("vrl_sgd", "local_sgd")
     assert (first["partition.alpha"], second["partition.alpha"]) == ("0.1", "5")
     assert first["model.hidden"] == second["model.hidden"] == "[128]"

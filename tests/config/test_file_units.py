@@ -7,11 +7,12 @@ from sklearn.metrics import mean_absolute_error, mean_squared_error
 import fedlocal
 from fedlocal.config import run_definition
 from fedlocal.migrations.results import fill_errors_in_file_units
-from fedlocal.report.analysis.file_units import find_standardized_columns
+from fedlocal.report.analysis.comparable import find_standardized_columns
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.tabular.for_paper import build_paper_tables
+from fedlocal.report.tabular.results import build_paper_tables
 from tests.support.prices import PRICES, write_prices
+from tests.support.report.tables import read_texts
 
 RUN = f"{PRICES} dataset.client=city metrics=[mae,mse] evaluate.clients=true runtime=loop".split()
 
@@ -53,7 +54,7 @@ def test_runs_without_the_columns_resume_and_are_reported(cli, summary, here, ta
         report = build_report(read_runs([here / "old"]), ReportOptions())
         found = pd.DataFrame(report.runs[0].history)[expected.columns]
         assert found.to_numpy() == pytest.approx(expected[:rounds].to_numpy(), rel=1e-12)
-        assert "test mae (file units)" in build_paper_tables(report).results.texts
+        assert "test mae (file units)" in read_texts(build_paper_tables(report).results)
         assert "client_mse_p90" in report.figure_options.names.standardized
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.report.analysis.comparison_keys import split_comparison_keys
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
+from fedlocal.report.selection.conditions import split_comparison_keys
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 SMALL = "dataset=synthetic model=logistic K=3 H=2 rounds=3".split()
@@ -67,10 +67,12 @@ def test_reports_compare_methods_with_their_own_schedules_and_periods(cli, here)
     grid = "strategy=fedavg,fedprox", "participation=1,0.67"
     outcome = cli("-m", *SMALL, *grid, *own, "hydra.sweep.dir=s")
     assert outcome.code == 0 and "are not compared" not in outcome.err
-    groups = build_report(read_runs([here / "s"]), ReportOptions()).groups
-    contest = split_comparison_keys([group.settings for group in groups])
-    assert {*contest.method_keys} == {"strategy", "rate", "rate.factor", "H"}
-    assert contest.conditions == ["participation"]
+    report = build_report(read_runs([here / "s"]), ReportOptions())
+    assert report.split_keys(report.groups) == (["strategy"], ["participation"])
+    assert {*report.implied_keys} == {"rate", "rate.factor", "H"}
+    # Asking for their columns makes no condition of them.
+    report = build_report(report.runs, ReportOptions(requested=report.implied_keys))
+    assert report.split_keys(report.groups).conditions == ["participation"]
 
 
 @pytest.mark.extended

@@ -16,7 +16,7 @@ from fedlocal.config.unused_settings import (
 )
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
-from fedlocal.report.tabular.tables import tabulate_runs
+from fedlocal.report.tabular.csv_files import tabulate_runs
 from fedlocal.vectors.trees import leaves
 from tests.support.choices import sample
 from tests.support.runs import final, held
@@ -149,6 +149,6 @@ def test_tables_have_the_step_size_that_was_used(cli, here):
     for number, given in enumerate(["lr=0.3", "strategy=diloco lr=0.1", "strategy=diloco lr=0.3"]):
         assert cli(*QUICK, *given.split(), f"hydra.run.dir=runs/{number}").code == 0
     runs = read_runs([here / "runs"])
-    assert [*tabulate_runs(runs)["lr"]] == ["0.3", "0.001", "0.001"]
+    assert [row["lr"] for row in tabulate_runs(runs)] == ["0.3", "0.001", "0.001"]
     # The last two are one run.
     assert [group.settings["lr"] for group in group_runs(runs)] == ["0.3", "0.001"]

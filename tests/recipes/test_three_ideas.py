@@ -2,9 +2,10 @@
 
 import pytest
 
-from fedlocal.report.tabular.for_paper import build_paper_tables
+from fedlocal.report.tabular.results import build_paper_tables
+from fedlocal.report.tabular.writers import to_markdown
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
-from tests.support.report.html_tables import report
+from tests.support.report.tables import read_texts, report
 
 pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("no_drawing")]
 
@@ -23,8 +24,8 @@ def test_four_named_methods_run_with_and_without_copies(cli, here, name):
     assert cli("-m", f"experiment={name}", *SMALL, "hydra.sweep.dir=sweep").code == 0
     found = report(here / "sweep")
     table = build_paper_tables(found).results
-    assert [*table.texts["name"]] == names * 2 and table.breaks == [4]
-    assert not found.warnings and "client weights" not in table.to_markdown()
+    assert [*read_texts(table)["name"]] == names * 2 and table.breaks == [4]
+    assert not found.warnings and "client weights" not in to_markdown(table)
     summaries = [run.summary for run in found.runs]
     assert [one["redundant_examples"] > 0 for one in summaries] == [False] * 4 + [True] * 4
     assert len({one["params_sha256"] for one in summaries}) == 8

@@ -9,15 +9,16 @@ from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
 from fedlocal.report import write
 from fedlocal.report.command import main
 from fedlocal.report.figures.heat_maps import build_heat_maps
-from fedlocal.report.printing import DisplayNames
+from fedlocal.report.names import DisplayNames
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.tabular.for_paper import build_paper_tables
-from fedlocal.report.webpage.page_charts import build_partition_charts
-from fedlocal.report.webpage.page_curves import build_line_styles
+from fedlocal.report.tabular.results import build_paper_tables
+from fedlocal.report.webpage.page import build_curve_section
+from fedlocal.report.webpage.partitions import build_partition_charts
 from partitions import Partition
 from tests.support.released import find_stored
 from tests.support.report.folders import cells, method_folder, run_folder
+from tests.support.report.tables import read_texts
 
 
 @pytest.fixture(autouse=True)
@@ -58,18 +59,16 @@ def test_a_users_method_has_the_name_of_its_class_or_function(tmp_path, methods,
     for method in methods.split():
         add_run(tmp_path, method)
     found = report(tmp_path, labels=labels.split())
-    table = build_paper_tables(found, ["test_accuracy"]).results.texts
+    table = read_texts(build_paper_tables(found, ["test_accuracy"]).results)
     assert [*table] == ["method", "test accuracy"] and [*table["method"]] == shown.split()
-    assert [
-        line.name for line in build_line_styles(found.displayed_groups, found.figure_options)
-    ] == shown.split()
+    assert [line["name"] for line in build_curve_section(found)["legend"]] == shown.split()
     assert found.heat_map_keys is None
 
 
 def test_a_name_for_the_users_method_alone_replaces_its_function(tmp_path):
     add_run(tmp_path, "fedavg")
     add_run(tmp_path, "own:mine.ldawa", "name=L-DAWA")
-    table = build_paper_tables(report(tmp_path), ["test_accuracy"]).results.texts
+    table = read_texts(build_paper_tables(report(tmp_path), ["test_accuracy"]).results)
     assert [*table] == ["method", "test accuracy"] and [*table["method"]] == ["FedAvg", "L-DAWA"]
 
 
@@ -86,18 +85,10 @@ def test_a_heat_map_has_a_row_for_each_of_the_users_methods(tmp_path):
         for clients in (2, 4):
             add_run(tmp_path, method, f"K={clients}")
     found = report(tmp_path, percent=True)
-    (one,) = build_heat_maps(
-        found.heat_groups, found.heat_map_keys, "test_accuracy", found.figure_options.names
-    )
-    assert (one.rows, one.columns, one.cells[2][1].text) == (
-        ["FedAvg", "a", "b"],
-        ["2", "4"],
-        "90.0",
-    )
-    given = report(tmp_path, heat="K,_target_")
-    assert build_heat_maps(
-        given.heat_groups, given.heat_map_keys, "test_accuracy", given.figure_options.names
-    )
+    (one,) = build_heat_maps(found.groups, found.heat_map_keys, "test_accuracy", found.names).maps
+    assert [[cell.text for cell in row] for row in one.table.rows] == [
+        [method, "90.0", "90.0"] for method in ("FedAvg", "a", "b")
+    ]
 
 
 @pytest.fixture
@@ -121,7 +112,7 @@ def test_percent_in_tables(sweep, capsys):
     ]  # fmt: skip
     for name, value in (("groups", "57.6 ± 0.7"), ("summary", "57.1")):
         heads, first, *_ = cells(sweep / f"{name}.md")
-        assert first[heads.index(r"test_accuracy (%)")] == value
+        assert first[heads.index("test accuracy (%)")] == value
     assert ",0.576," in (sweep / "groups.csv").read_text()
     main([str(sweep), "--percent", "--only", "seed=0"])
     assert re.search(r"test acc \(%\).*\n.* 57\.10 ", capsys.readouterr().out)
@@ -159,7 +150,7 @@ def test_the_bytes_of_both_directions_share_a_unit(tmp_path):
     for method, down in (("fedavg", 805_600_000), ("scaffold", 1_611_200_000)):
         sent = {"uplink_bytes": (805_600_000,), "downlink_bytes": (down,)}
         add_run(tmp_path, method, accuracies=(0.5,), columns=sent)
-    assert {"GB up", "GB down"} <= {*build_paper_tables(report(tmp_path)).results.texts}
+    assert {"GB up", "GB down"} <= {*read_texts(build_paper_tables(report(tmp_path)).results)}
 
 
 @pytest.mark.extended
@@ -180,10 +171,10 @@ def test_the_page_opens_with_the_results_and_has_one_name_for_each_method(sweep,
 def test_partitions_have_the_names_of_the_classes(tmp_path, classes, shown):
     run = run_folder(tmp_path / "0", partition=Partition([[0, 1], [2, 3]]), labels=[0, 1, 0, 1])
     (run / "vocabulary.json").write_text(Vocabulary(classes=classes).to_json())
-    (chart,) = build_partition_charts(read_runs([tmp_path]))
+    (chart,) = build_partition_charts(read_runs([tmp_path]), [])
     assert chart.data[0].get("x") == shown
 
 
 def test_partitions_of_a_table_have_the_values_of_its_target():
     table = find_stored("409c62e/folders/table/finished")
-    assert build_partition_charts(read_runs([table]))[0].data[0]["x"] == ["ill", "well"]
+    assert build_partition_charts(read_runs([table]), [])[0].data[0]["x"] == ["ill", "well"]

@@ -2,10 +2,10 @@
 
 import json
 
-from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
+from fedlocal.report.analysis.results import Results, get_metric_direction
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
-from fedlocal.report.tabular.tables import tabulate_runs
+from fedlocal.report.tabular.csv_files import tabulate_runs
 from tests.support.report.folders import run_folder
 
 
@@ -18,6 +18,6 @@ def test_counts_change_no_table_and_have_no_direction(tmp_path):
     file.write_text(json.dumps(json.loads(file.read_text()) | entries))
     runs = read_runs([tmp_path])
     groups = group_runs(runs)
-    assert tabulate_runs(runs).equals(before) and len(groups) == 1
+    assert tabulate_runs(runs) == before and len(groups) == 1
     for key in entries:
-        assert key not in FinalResults(groups).metrics and get_metric_direction(key, groups) == 0
+        assert key not in Results(groups).final_values and get_metric_direction(key, groups) == 0

@@ -4,8 +4,9 @@ import json
 
 import pytest
 
-from fedlocal.report.figures.curves import draw_training_curves
-from fedlocal.report.runs import Group, read_runs
+from fedlocal.report.figures.plots import draw_training_curves
+from fedlocal.report.runs import read_runs
+from fedlocal.report.selection.groups import Group
 
 pytestmark = pytest.mark.extended
 

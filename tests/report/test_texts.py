@@ -105,7 +105,7 @@ def test_a_report_has_them_in_every_file_and_on_the_terminal(tmp_path, capsys):
     drawn = "".join("".join(ElementTree.parse(figure).getroot().itertext()).split())
     shown = [escaping.escape_control_characters(text) for text in TEXTS]
     for name in ("summary", "groups"):
-        assert {"own._note_", *shown} <= set(cells((tmp_path / f"{name}.md").read_text()))
+        assert {"_note_", *shown} <= set(cells((tmp_path / f"{name}.md").read_text()))
         tex = LatexNodes2Text(strict_latex_spaces=True).latex_to_text(
             (tmp_path / f"{name}.tex").read_text()
         )

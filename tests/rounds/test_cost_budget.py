@@ -10,13 +10,13 @@ import strategies
 from fedlocal import Evaluate, Goal
 from fedlocal.config.build import build
 from fedlocal.config.search import choose_search_direction, choose_search_metric
-from fedlocal.report.analysis.final_metrics import FinalResults
+from fedlocal.report.analysis.results import Measure, Results
 from fedlocal.report.analysis.series import AXES, compute_learning_curve
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import FinishedRun, Group, read_rows
+from fedlocal.report.runs import FinishedRun, read_rows, read_runs
+from fedlocal.report.selection.groups import Group
 from fedlocal.rounds.cost_budget import CostBudget
 from fedlocal.rounds.goal import KeepBest
-from fedlocal.utils.reading import read_json
 from tests.support.problems import ragged
 from tests.support.strategies_in_conf import composed
 
@@ -30,8 +30,8 @@ def train(method, rounds=50, every=100, **options):
 
 
 def read_run(folder):
-    summary = read_json(folder / "summary.json")
-    return FinishedRun(label=folder.name, folder=folder, summary=summary, history=read_rows(folder))
+    (run,) = read_runs([folder])
+    return run
 
 
 @pytest.mark.extended
@@ -122,18 +122,12 @@ def test_a_report_ranks_only_the_runs_near_their_budget(cli, here):
     runs = [read_run(here / "sweep" / name) for name in "012"]
     assert [len(run.history) for run in runs] == [6, 5, 2]
     report = build_report(runs, ReportOptions())
-    assert [
-        one.is_rankable for one in FinalResults(report.groups).summarize_metric("train_loss")
-    ] == [
-        False,
-        True,
-        False,
-    ]
+    samples = Results(report.groups).summarize(Measure("train_loss"))
+    assert [one.is_rankable for one in samples] == [False, True, False]
     assert "spent 69 to 181 % of it" in " ".join(report.run_table_notes)
     assert "goal" not in report.target_reason
-    assert build_report(runs, ReportOptions(best=["H"], by="train_loss")).tuning.best_values == [
-        {"H": "10"}
-    ]
+    (best,) = build_report(runs, ReportOptions(best=["H"], by="train_loss")).groups
+    assert best.all_settings["H"] == "10"
     with pytest.raises(ValueError, match="a budget of simulated seconds limited"):
         build_report(runs, ReportOptions(clock={"latency_seconds": 1.0}))
 
@@ -158,4 +152,4 @@ def test_a_mean_curve_ends_at_the_budget(tmp_path):
         return FinishedRun(label="", folder=tmp_path, summary=summary, history=rows)
 
     group = Group("", {}, (create_run(2, 4), create_run(1, 2, 3, 4)))
-    assert compute_learning_curve(group, "loss", AXES[-1]).x == [1.5, 3, 3.5, 4]
+    assert compute_learning_curve(group, "loss", AXES["seconds"]).x == [1.5, 3, 3.5, 4]

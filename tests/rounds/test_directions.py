@@ -8,7 +8,7 @@ import fedlocal
 import strategies
 from fedlocal.objective.metrics import TopKAccuracy
 from fedlocal.report import write
-from fedlocal.report.analysis.final_metrics import get_metric_direction
+from fedlocal.report.analysis.results import get_metric_direction
 from fedlocal.report.command import main as report
 from fedlocal.rounds.directions import infer_higher_is_better
 from fedlocal.rounds.goal import is_larger_better

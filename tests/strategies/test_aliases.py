@@ -10,7 +10,7 @@ import strategies
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.report.printing import DisplayNames
+from fedlocal.report.names import DisplayNames
 from strategies.fedopt import fedopt
 from tests.support.runs import final
 from tests.support.strategies_in_conf import OF_FEDOPT, composed, options_of, strategy_of

@@ -61,8 +61,8 @@ def cli(here, monkeypatch, capsys):
     # Drawn are those in processes of their own, and in tests/report.
     monkeypatch.setattr(run_files, "draw_training_curves", lambda groups, path, *_: path.touch())
     monkeypatch.setattr(write, "draw_training_curves", lambda groups, path, *_: path.touch())
-    monkeypatch.setattr(write, "draw_heat_maps", lambda maps, name, path, *_: path.touch())
-    monkeypatch.setattr(write, "save_png", lambda figure, path: path.touch())
+    monkeypatch.setattr(write, "draw_heat_maps", lambda maps, path: path.touch())
+    monkeypatch.setattr(write, "draw_plot", lambda plot, path, options: path.touch())
     monkeypatch.setattr(hydra_utils, "_save_config", save_config)
 
     def call(*arguments: str) -> Outcome:
@@ -82,13 +82,6 @@ def cli(here, monkeypatch, capsys):
     for handler in [*logging.root.handlers]:
         if type(handler) is logging.StreamHandler:
             logging.root.removeHandler(handler)
-
-
-@pytest.fixture
-def no_figures(cli, monkeypatch):
-    """Leave out also the figures of classifiers and clients, which `cli` draws for a report."""
-    monkeypatch.setattr(write, "render_figure", lambda *_: None)
-    monkeypatch.setattr(write, "draw_client_metric_cdf", lambda groups, path, *_: path.touch())
 
 
 @pytest.fixture

@@ -36,8 +36,9 @@ from tuning import ranks
 from verdicts import describe_criterion, format_value
 
 from fedlocal.report.analysis.series import COSTS
-from fedlocal.report.printing import get_metric_label
-from fedlocal.report.tabular.ranked_tables import UNRANKED_COLUMNS
+from fedlocal.report.names import get_metric_label
+from fedlocal.report.tabular.results import UNRANKED_COLUMNS
+from fedlocal.report.tabular.writers import to_markdown
 
 # The marker names the experiment, unless the page has the same name.
 PART = re.compile(r"(<!-- results (?:(\w+) )?-->\n).*?(?=<!-- end -->)", re.DOTALL)
@@ -133,7 +134,7 @@ def _table(experiment: Experiment, settings: list[dict[str, str]], rows: list[pd
         for metric in experiment.columns
     }
     unranked = (*experiment.unmeasured, *UNRANKED_COLUMNS)
-    return build_table_from_means(settings, values, unranked, experiment.compared).to_markdown()
+    return to_markdown(build_table_from_means(settings, values, unranked, experiment.compared))
 
 
 def tabulate_findings(name: str, results: pd.DataFrame) -> list[str]:

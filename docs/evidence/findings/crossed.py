@@ -6,7 +6,8 @@ from typing import Any
 import pandas as pd
 from means_table import build_table_from_means
 
-from fedlocal.report.printing import get_metric_label
+from fedlocal.report.names import get_metric_label
+from fedlocal.report.tabular.writers import to_markdown
 
 
 def crossed_table(ends: pd.DataFrame, rows: list[str], columns: list[str], metric: str) -> str:
@@ -25,7 +26,7 @@ def crossed_table(ends: pd.DataFrame, rows: list[str], columns: list[str], metri
         part = settings.merge(part, how="left", on=rows)
         name = f"{get_metric_label(metric)}, {', '.join(found)}"
         values[name] = list(zip(part["mean"], part.deviation, part.seeds, strict=True))
-    return build_table_from_means(settings.to_dict("records"), values).to_markdown()
+    return to_markdown(build_table_from_means(settings.to_dict("records"), values))
 
 
 def draw_crossed(

@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pandas as pd
 
-from fedlocal.report.figures.axes import set_axis_scale_and_ticks
-from fedlocal.report.figures.palette import COLORS
-from fedlocal.report.printing import DEFAULT_NAMES, get_metric_label
+from fedlocal.report.figures.drawing import set_scale_and_ticks
+from fedlocal.report.figures.layout import has_wide_range
+from fedlocal.report.figures.styles import COLORS
+from fedlocal.report.names import DEFAULT_NAMES, get_metric_label
 
 
 def draw_dots(results: pd.DataFrame, path: Path, metric: str, keys: list[str]) -> None:
@@ -20,7 +21,7 @@ def draw_dots(results: pd.DataFrame, path: Path, metric: str, keys: list[str]) -
     plot = figure.subplots()
     plot.errorbar(rows["mean"], labels, xerr=rows.deviation, fmt="o", color=COLORS[0])
     plot.set(xlabel=get_metric_label(metric))
-    set_axis_scale_and_ticks(plot, "x", rows["mean"].tolist(), min_log_ratio=8, axis_inches=5)
+    set_scale_and_ticks(plot, "x", has_wide_range(rows["mean"].tolist()), inches=5)
     plot.grid(alpha=0.3, which="both")
     # The same results give the same file.
     with rc_context({"svg.hashsalt": "fedlocal", "svg.fonttype": "none"}):

@@ -7,14 +7,15 @@ import pandas as pd
 from crossed import draw_crossed
 from experiment import Experiment
 from findings import EXPERIMENTS
-from result_table import ABSENT, AXIS, HERE, TO_TARGET, chosen, last_points, settings_of
+from result_table import ABSENT, HERE, TO_TARGET, chosen, last_points, settings_of
 from tuning import draw_ranking
 
-from fedlocal.report.analysis.series import COSTS, Series
-from fedlocal.report.figures.lines import FigureOptions
-from fedlocal.report.figures.panels import Curve, Plot, draw_panels
-from fedlocal.report.figures.sweep_plots import join_points_into_curves
-from fedlocal.report.printing import get_metric_label
+from fedlocal.report.analysis.series import AXES, COSTS, Series
+from fedlocal.report.figures.drawing import draw_panels
+from fedlocal.report.figures.layout import Curve, Plot
+from fedlocal.report.figures.plots import join_points_into_curves
+from fedlocal.report.figures.styles import FigureOptions
+from fedlocal.report.names import get_metric_label
 
 
 def figures(name: str) -> dict[str, Path]:
@@ -36,7 +37,7 @@ def split_across(
 
 def label_of(x: str) -> str:
     """Return the label of an axis, which may be a setting."""
-    return AXIS[x].label if x in AXIS else x
+    return AXES[x].label if x in AXES else x
 
 
 def draw(name: str, results: pd.DataFrame) -> None:
@@ -74,7 +75,7 @@ def draw_curves(results: pd.DataFrame, metric: str, experiment: Experiment, file
     x = experiment.x
     keys = settings_of(results)
     shown = results[results.metric == metric].replace(ABSENT, "")
-    if x in AXIS:
+    if x in AXES:
         curves = [
             Curve(
                 dict(zip(keys, settings, strict=True)),
@@ -89,7 +90,12 @@ def draw_curves(results: pd.DataFrame, metric: str, experiment: Experiment, file
         ]
         curves = join_points_into_curves(points, x)
     plot = Plot(
-        curves, label_of(x), get_metric_label(metric), x not in AXIS, is_loss="loss" in metric
+        curves,
+        label_of(x),
+        get_metric_label(metric),
+        x not in AXES,
+        is_loss="loss" in metric,
+        is_share="accuracy" in metric,
     )
     if metric in TO_TARGET and shown["mean"].isna().any():
         plot = plot._replace(note="no point where a run missed its target")

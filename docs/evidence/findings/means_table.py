@@ -2,19 +2,13 @@
 
 from collections.abc import Mapping, Sequence
 
-from fedlocal.report.analysis.comparison_keys import split_comparison_keys
-from fedlocal.report.analysis.final_metrics import get_metric_direction
+from fedlocal.report.analysis.results import get_metric_direction
 from fedlocal.report.analysis.uncertainty import MetricSample
-from fedlocal.report.printing import DEFAULT_NAMES
-from fedlocal.report.tabular.paper_table import (
-    UNITS,
-    Column,
-    PaperTable,
-    assemble_table,
-    build_result_column,
-    choose_heading_and_unit,
-)
-from fedlocal.report.tabular.ranking import explain_marks
+from fedlocal.report.names import DEFAULT_NAMES
+from fedlocal.report.selection.conditions import split_comparison_keys
+from fedlocal.report.selection.groups import Caveat
+from fedlocal.report.tabular.columns import UNITS, build_result_column, choose_unit
+from fedlocal.report.tabular.table import Cell, Column, Table
 
 
 def build_table_from_means(
@@ -22,8 +16,8 @@ def build_table_from_means(
     results: Mapping[str, Sequence[tuple[float, ...] | MetricSample]],
     unranked: Sequence[str] = (),
     compared_keys: Sequence[str] = (),
-) -> PaperTable:
-    """Build a table of "mean ± deviation" cells from precomputed statistics, the best in bold.
+) -> Table:
+    """Build a table of "mean ± deviation" from stored statistics, the best in bold.
 
     Args:
         settings: Values of the settings in each row.
@@ -38,14 +32,17 @@ def build_table_from_means(
     signs = {key: 0 if key in unranked else get_metric_direction(key) for key in samples}
     columns = [
         build_result_column(
-            choose_heading_and_unit(key, some, DEFAULT_NAMES),
-            signs[key],
-            some,
-            blocks,
-            key in UNITS,
+            choose_unit(key, some, DEFAULT_NAMES), some, signs[key], blocks, key in UNITS
         )
         for key, some in samples.items()
     ]
-    keys = [Column(key, [row[key] for row in rows], [False] * len(rows)) for key in rows[0]]
-    table = assemble_table([*keys, *columns])
-    return table._replace(notes=explain_marks(table.texts))
+    table = Table(
+        [Column(key, [_parse_cell(row[key]) for row in rows]) for key in rows[0]], columns
+    )
+    return table.add_notes(table.explain_marks())
+
+
+def _parse_cell(text: str) -> Cell:
+    """Return the cell of a setting, whose text may end with the mark of a grid's edge."""
+    value, _, mark = text.rpartition(" ")
+    return Cell(value, mark) if mark == Caveat.GRID_EDGE.mark else Cell(text)

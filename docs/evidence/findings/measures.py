@@ -11,7 +11,6 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import log_loss
 
 from fedlocal.data import digits, quadratic
-from fedlocal.report.overrides import get_run_setting_text
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.signatures import read_signature
 
@@ -20,12 +19,12 @@ OBJECTIVE = "train_objective"
 
 def measure_final_error(run: FinishedRun, runs: Sequence[FinishedRun]) -> float:
     """Return the last objective of logistic regression on digits, less its minimum."""
-    return run.history[-1][OBJECTIVE] - solve_logistic(float(get_run_setting_text(run, "model.l2")))
+    return run.history[-1][OBJECTIVE] - solve_logistic(float(run.get_setting("model.l2")))
 
 
 def measure_late_error(run: FinishedRun, runs: Sequence[FinishedRun]) -> float:
     """Return the mean of that error over the last quarter of the run."""
-    minimum = solve_logistic(float(get_run_setting_text(run, "model.l2")))
+    minimum = solve_logistic(float(run.get_setting("model.l2")))
     return average_tail(run, OBJECTIVE, 1 / 4) - minimum
 
 
@@ -48,9 +47,9 @@ def measure_time_to_baseline(run: FinishedRun, runs: Sequence[FinishedRun]) -> f
     (baseline,) = (
         other
         for other in runs
-        if get_run_setting_text(other, "H") == "1"
+        if other.get_setting("H") == "1"
         and other.seed == run.seed
-        and get_run_setting_text(other, "partition") == get_run_setting_text(run, "partition")
+        and other.get_setting("partition") == run.get_setting("partition")
     )
     target = measure_late_objective(baseline, runs)
     evaluated = (row for row in run.history if row[OBJECTIVE] is not None)

@@ -16,16 +16,15 @@ from verdicts import Outcome, judge_finding
 from fedlocal.report.analysis.series import (
     AXES,
     COSTS,
-    collect_metric_display_names,
     compute_learning_curve,
     get_last_value,
+    list_logged_metrics,
 )
-from fedlocal.report.runs import FinishedRun, Group, read_runs
-from fedlocal.report.selection.conditions import expose_method_names
-from fedlocal.report.selection.groups import group_runs, list_varied_settings
+from fedlocal.report.runs import FinishedRun, read_runs
+from fedlocal.report.selection.groups import Group, group_runs, list_settings
+from fedlocal.report.settings import list_varied_keys
 
 HERE = Path(__file__).resolve().parent
-AXIS = {axis.key: axis for axis in AXES}
 # Values of a run's summary.
 TO_TARGET = ("rounds_to_target", "bytes_to_target", "sim_seconds_to_target")
 # Value of a setting that a method does not have.
@@ -44,14 +43,14 @@ def collect(folder: Path) -> pd.DataFrame:
     """
     experiment = EXPERIMENTS[folder.name]
     runs = read_runs([folder])
-    groups = group_runs(expose_method_names(runs))
-    measured = {*collect_metric_display_names(groups), *COSTS, *TO_TARGET} - {experiment.tuned}
+    groups = [group._replace(settings={**group.all_settings}) for group in group_runs(runs)]
+    measured = {*list_logged_metrics(groups), *COSTS, *TO_TARGET} - {experiment.tuned}
     wanted = dict.fromkeys([*experiment.columns, *experiment.kept, experiment.also])
     metrics = [metric for metric in wanted if metric in measured]
     # The same data may have another place on each machine.
     places = {argument.partition("=")[0] for argument in experiment.arguments.split()}
     check_command(folder.name, {key for group in groups for key in group.settings} - places)
-    keys = [key for key in list_varied_settings(groups) if key not in places]
+    keys = [key for key in list_varied_keys(list_settings(groups)) if key not in places]
     rows = []
     for group in groups:
         settings = {key: group.settings.get(key) or ABSENT for key in keys}
@@ -75,9 +74,9 @@ def get_final(run: FinishedRun, metric: str) -> float | None:
 
 def sample_curve(group: Group, metric: str, axis: str) -> list[dict[str, float]]:
     """Return evenly spaced points of a curve, and its last one; none if there is no curve."""
-    if axis not in AXIS:
+    if axis not in AXES:
         return []
-    curve = compute_learning_curve(group, metric, AXIS[axis])
+    curve = compute_learning_curve(group, metric, AXES[axis])
     deviations = curve.deviation or [0.0] * len(curve.x)
     points = [
         {"x": x, "mean": mean, "deviation": deviation}

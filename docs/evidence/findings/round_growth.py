@@ -8,9 +8,9 @@ import numpy as np
 import pandas as pd
 from seed_values import parse_seeds, summarize_seeds
 
-from fedlocal.report.figures.axes import set_axis_scale_and_ticks, set_x_ticks_at_values
-from fedlocal.report.figures.palette import COLORS
-from fedlocal.report.printing import DEFAULT_NAMES
+from fedlocal.report.figures.drawing import set_scale_and_ticks, set_x_ticks_at_values
+from fedlocal.report.figures.styles import COLORS
+from fedlocal.report.names import DEFAULT_NAMES
 
 # A period keeps the error if that is at most this multiple of the synchronous error.
 TOLERANCE = 2
@@ -90,10 +90,8 @@ def draw_growth(results: pd.DataFrame, path: Path, label: str, steps: int | None
         bound = rows["mean"].iloc[0] * (sizes / sizes[0]) ** bounds[strategy]
         plot.plot(sizes, bound, ":", color=color, label=f"{name}, bound: slope {bounds[strategy]}")
     plot.set(xlabel=label, ylabel="fewest rounds", xscale="log")
-    set_axis_scale_and_ticks(
-        plot, "y", [*measured["mean"], *ceiling], min_log_ratio=1, axis_inches=3
-    )
-    set_x_ticks_at_values(plot, sizes, axis_inches=6)
+    set_scale_and_ticks(plot, "y", is_log=True, inches=3)
+    set_x_ticks_at_values(plot, sizes, inches=6)
     plot.grid(alpha=0.3)
     figure.legend(loc="outside lower center", ncols=2, frameon=False)
     # The same results give the same file.

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from scipy.optimize import least_squares, nnls
 
-from fedlocal.report.analysis.retimed import read_ledger
+from fedlocal.report.analysis.clocks import read_ledger
 from fedlocal.report.analysis.series import is_evaluation_metric
 from fedlocal.report.runs import FinishedRun
 from fedlocal.rounds.clock.fitted import FittedClock
@@ -62,7 +62,16 @@ def read_run_timing(run: FinishedRun) -> RunTiming:
         ValueError: The run is unsuitable, for example because it used one process, diverged, or has
             too few usable rounds.
     """
-    runtime, processes = _read_runtime_and_process_count(run.summary)
+    if sites := run.summary.get("sites"):
+        runtime, processes = "deployed", len(sites)
+    else:
+        ranks = re.match(r"(\d+) processes, each", str(run.summary.get("executor")))
+        runtime, processes = "distributed", int(ranks[1]) if ranks else 1
+    if runtime == "distributed" and processes < 2:
+        raise ValueError(
+            "one process trained all clients; repeat the run with runtime=distributed on several"
+            " ranks, or in a deployment"
+        )
     workload = read_workload(run.summary)
     if run.diverged:
         raise ValueError("the run has diverged; repeat it with a lower lr")
@@ -127,32 +136,8 @@ def fit_clock(runs: list[RunTiming]) -> FittedClock:
     return _build_fitted_clock(longest_run, compressors, solution.x / scales)
 
 
-def _read_runtime_and_process_count(summary: dict[str, Any]) -> tuple[str, int]:
-    """Read from a run's summary how it was spread over processes.
-
-    Returns:
-        ("deployed", number of sites) or ("distributed", number of ranks).
-
-    Raises:
-        ValueError: A single process trained all clients.
-    """
-    if sites := summary.get("sites"):
-        return "deployed", len(sites)
-    ranks = re.match(r"(\d+) processes, each", str(summary.get("executor")))
-    if ranks is None or int(ranks[1]) < 2:
-        raise ValueError(
-            "one process trained all clients; repeat the run with runtime=distributed on several"
-            " ranks, or in a deployment"
-        )
-    return "distributed", int(ranks[1])
-
-
 def _is_training_only_round(row: dict[str, Any]) -> bool:
-    """Return whether the wall time of a round, given by its metrics row, covers only training.
-
-    This excludes rounds with an evaluation, and those in which the traced training step is
-    scheduled to be built or verified.
-    """
+    """Return whether a round has no evaluation, and neither builds nor verifies a traced step."""
     is_evaluated = any(
         row[key] is not None for key in row if key == "train_loss" or is_evaluation_metric(key)
     )
@@ -185,12 +170,7 @@ def _average_busiest_process_steps(run: RunTiming) -> float:
 
 
 def _build_timing_features(run: RunTiming, compressors: list[str]) -> list[float]:
-    """Return a run's features for the least-squares fit of the time per round.
-
-    The features are means per round, in this order: the number of messages compressed by each of
-    the `compressors`, the number of communication exchanges, the bytes, and the local steps of the
-    busiest process.
-    """
+    """Return the means per round of: each compressor's messages, exchanges, bytes and steps."""
     return [
         *(fmean(load.encodings[kind] for load in run.loads) for kind in compressors),
         fmean(load.exchanges for load in run.loads),
@@ -202,11 +182,7 @@ def _build_timing_features(run: RunTiming, compressors: list[str]) -> list[float
 def _build_fitted_clock(
     run: RunTiming, compressors: list[str], coefficients: FloatArray
 ) -> FittedClock:
-    """Build a timing model from fitted coefficients, for the processes and workload of `run`.
-
-    `coefficients` holds the seconds that each of the `compressors` needs for one message, followed
-    by the seconds per round, per byte and per local step.
-    """
+    """Build the clock of a run's processes from the seconds per unit of each timing feature."""
     *per_encoding, per_round, per_byte, per_step = coefficients.tolist()
     return FittedClock(
         runtime=run.runtime,

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedlocal.report.analysis.caveats import Caveat
 from fedlocal.report.runs import Repeat
+from fedlocal.report.selection.groups import Caveat
 from fedlocal.utils.arrays import FloatArray
 
 SIGNIFICANCE_LEVEL = 0.05
@@ -47,7 +47,7 @@ class MetricSample(NamedTuple):
     test_train_ratio: float = 0.0
     text: str = ""
     is_rankable: bool = True
-    caveats: Sequence[Caveat] = ()
+    caveats: frozenset[Caveat] = frozenset()
 
 
 class Difference(NamedTuple):
@@ -91,27 +91,15 @@ def compare_paired(a: MetricSample, b: MetricSample) -> Difference:
     differences = compute_paired_differences(a, b)
     count = len(differences)
     mean = float(differences.mean()) if count else nan
-    if count < 2 or (
-        count < MIN_PAIRS
-        and _has_constant_nonzero_difference(differences, max(abs(a.mean), abs(b.mean)))
-    ):
+    if count < 2:
         return Difference(count, mean)
-    half_width = _compute_t_quantile(count - 1) * sqrt(
-        differences.var(ddof=1) * (1 / count + a.test_train_ratio)
-    )
+    if count < MIN_PAIRS and np.isfinite(differences).all():
+        rounding = min(_ROUNDING * max(abs(a.mean), abs(b.mean)), 0.01 * abs(differences[0]))
+        if np.ptp(differences) < rounding:
+            return Difference(count, mean)
+    variance = differences.var(ddof=1) * (1 / count + a.test_train_ratio)
+    half_width = _compute_t_quantile(count - 1) * sqrt(variance)
     return Difference(count, mean, mean - half_width, mean + half_width)
-
-
-def _has_constant_nonzero_difference(differences: FloatArray, metric_magnitude: float) -> bool:
-    """Return whether all paired differences have the same nonzero value, up to float32 rounding.
-
-    `metric_magnitude` is the magnitude of the metric values that were subtracted, and sets the
-    tolerance.
-    """
-    return bool(
-        np.isfinite(differences).all()
-        and np.ptp(differences) < min(_ROUNDING * metric_magnitude, 0.01 * abs(differences[0]))
-    )
 
 
 def is_indistinguishable(a: MetricSample, b: MetricSample) -> bool:

@@ -1,1 +1,1 @@
-"""The figures of a report, drawn with matplotlib."""
+"""The figures of a report: one description of curves, what fills it, and its drawing."""

@@ -1,20 +1,28 @@
 """Heat maps of a final metric, averaged over seeds, over two keys of a sweep; and heat.png."""
 
 from collections.abc import Sequence
-from math import ceil, isfinite, isnan
+from math import ceil, isfinite, isnan, nan
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal.report.analysis.caveats import Caveat, format_marks, list_caveats
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
-from fedlocal.report.analysis.comparison_keys import find_per_method_keys, get_row_values
-from fedlocal.report.figures.lines import save_png, wrap_label
-from fedlocal.report.overrides import shorten_keys
-from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
-from fedlocal.report.runs import Group
-from fedlocal.report.selection.groups import list_varied_settings
-from fedlocal.report.tabular.ranking import append_marks
-from fedlocal.report.tabular.tables import compute_column_statistics, get_final_metric
+from fedlocal.report.analysis.results import get_metric_direction
+from fedlocal.report.figures.drawing import save_png, wrap_label
+from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
+from fedlocal.report.selection.conditions import find_per_method_keys
+from fedlocal.report.selection.groups import Caveat, Group, list_runs, list_settings
+from fedlocal.report.settings import (
+    STRATEGY,
+    Settings,
+    count_combinations,
+    get_row_values,
+    group_rows,
+    list_varied_keys,
+    shorten_keys,
+)
+from fedlocal.report.tabular.csv_files import compute_column_statistics, get_final_metric
+from fedlocal.report.tabular.table import Cell, Column, Table, build_cell
+from fedlocal.utils.escaping import is_number
 
 # Default keys of the rows and columns, if both vary.
 DEFAULT_AXIS_KEYS = ("K", "H")
@@ -30,297 +38,215 @@ CHAR_WIDTH = 0.09
 LINE_HEIGHT = 0.18
 
 
-class Cell(NamedTuple):
-    """One cell of a heat map: the final metric of a group of runs.
-
-    Attributes:
-        value: Mean over the seeds; nan where one diverged.
-        text: Mean with three digits, or "diverged".
-    """
-
-    value: float
-    text: str
-
-
 class HeatMap(NamedTuple):
-    """The contents of a heat map of one metric over two swept settings.
-
-    Attributes:
-        title: Text with the values that the remaining swept settings have in this map.
-        row_key: Short name of the rows' key.
-        column_key: Short name of the columns' key.
-        rows: Values of the row key.
-        columns: Values of the column key.
-        cells: Metrics by row and column; None without a run.
-    """
+    """A map's title, its table with the rows' values as the setting, and its means, or nan."""
 
     title: str
-    row_key: str
-    column_key: str
-    rows: list[str]
-    columns: list[str]
-    cells: list[list[Cell | None]]
+    table: Table
+    values: list[list[float]]
 
 
-def choose_heat_map_keys(groups: list[Group], requested: str | None) -> tuple[str, str] | None:
-    """Choose the two swept config keys for the rows and columns of a heat map.
+class HeatMaps(NamedTuple):
+    """The maps of a metric, which share their rows, their columns and their color scale.
 
-    Without a request, these are K (clients) and H (local steps) if both vary, and otherwise the two
-    keys with the most distinct values. Keys that are set per method, such as a tuned learning rate,
-    are not chosen automatically.
+    Attributes:
+        label: Name of the metric.
+        keys: Names of the keys of the rows and of the columns.
+        maps: A map for each combination of the other settings.
+        direction: -1 if smaller values are better; better values are brighter.
+    """
 
-    Args:
-        groups: All groups of a report.
-        requested: The value of `--heat`, "KEY,KEY"; or None.
+    label: str
+    keys: Sequence[str]
+    maps: list[HeatMap]
+    direction: int
 
-    Returns:
-        (row key, column key); None if nothing is requested and fewer than two keys vary.
+    def build_color_scale(self) -> Any:
+        """Return the matplotlib object that maps the values to their colors."""
+        from matplotlib.cm import ScalarMappable
+        from matplotlib.colors import Normalize
+
+        rows = (row for heat_map in self.maps for row in heat_map.values)
+        values = [value for row in rows for value in row if isfinite(value)] or [0, 1]
+        colors = "viridis_r" if self.direction < 0 else "viridis"
+        return ScalarMappable(Normalize(min(values), max(values)), colors)
+
+
+def choose_text_color(scale: Any, value: float) -> str:
+    """Return the color in which the text of a cell can be read."""
+    red, green, blue, _ = scale.to_rgba(value)
+    return "black" if isnan(value) or red + 2 * green + blue > 1.8 else "white"
+
+
+def choose_heat_map_keys(
+    groups: list[Group], names: DisplayNames, requested: str | None
+) -> tuple[tuple[str, str] | None, list[str]]:
+    """Return the keys of the rows and columns, or None for no map; and a note on skipped maps.
+
+    Without `--heat`, they are K and H if both vary, and otherwise the two keys with the most
+    values, but none that is set per method.
 
     Raises:
-        ValueError: `requested` does not name two keys that vary.
+        ValueError: The `requested` text does not name two keys that vary, or gives too many maps.
     """
-    keys = list_varied_settings(groups)
+    rows = list_settings(groups) if requested else names.merge_method_keys(list_settings(groups))
+    varied = list_varied_keys(rows)
     if requested is not None:
-        return _parse_axis_keys(requested, keys)
-    per_method = _find_per_cell_keys(groups, ())
-    keys = [key for key in keys if key not in per_method]
-    if len(keys) < 2:
-        return None
-    if all(key in keys for key in DEFAULT_AXIS_KEYS):
-        return DEFAULT_AXIS_KEYS
-    count = {key: len({group.settings[key] for group in groups}) for key in keys}
-    most_varied = sorted(keys, key=lambda key: -count[key])[:2]
-    first, second = sorted(most_varied, key=keys.index)
-    return first, second
+        full_keys = {x: key for key, short in shorten_keys(varied).items() for x in (key, short)}
+        found = [full_keys.get(part.strip(), "") for part in requested.split(",")]
+        if len(found) != 2 or not all(found) or found[0] == found[1]:
+            raise ValueError(
+                "--heat must be two of the keys that differ between the runs, KEY,KEY, got"
+                f" {requested!r}; the keys that differ are {', '.join(varied) or 'none'}"
+            )
+    else:
+        per_method = find_per_method_keys(rows)
+        if len(varied := [key for key in varied if key not in per_method]) < 2:
+            return None, []
+        most_varied = sorted(varied, key=lambda key: -count_combinations(rows, [key]))[:2]
+        found = sorted(most_varied, key=varied.index)
+        if {*DEFAULT_AXIS_KEYS} <= {*varied}:
+            found = DEFAULT_AXIS_KEYS
+    keys = found[0], found[1]
+    rows, facets, _ = _split_heat_map_keys(groups, keys, names)
+    height, width, count = (count_combinations(rows, one) for one in (keys[:1], keys[1:], facets))
+    if max(height, width) > MAX_SIDE or count > MAX_MAPS:
+        problem = (
+            f"{count} heat maps of {height} x {width} over {', '.join(keys)} are too many to look"
+            f" at; at most {MAX_MAPS} of {MAX_SIDE} x {MAX_SIDE} are drawn"
+        )
+        if requested:
+            raise ValueError(problem)
+        return None, [problem]
+    if not requested and 2 * len(groups) < (cells := height * width * count):
+        axes = ",".join(shorten_keys(keys).values())
+        return None, [
+            f"no heat map, as only {len(groups)} of {cells} cells over {axes} would have a run;"
+            f" --heat {axes} draws it"
+        ]
+    return keys, []
+
+
+def choose_heat_map_metric(groups: list[Group], requested: str | None = None) -> str:
+    """Return the metric of `--metric`, else the accuracy or a loss; ValueError if no run has it."""
+    runs = list_runs(groups)
+    if requested is None:
+        usual = choose_accuracy_metric(groups), "train_loss", "local_loss"
+        defined = (key for key in usual for run in runs if get_final_metric(run, key) is not None)
+        return next(defined, "train_loss")
+    items = (item for run in runs for item in run.summary.items())
+    known = dict.fromkeys(key for key, value in items if type(value) in (int, float))
+    if requested not in known:
+        raise ValueError(f"--metric must be one of {', '.join(known)}, got {requested!r}")
+    return requested
 
 
 def build_heat_maps(
     groups: list[Group], keys: tuple[str, str], metric: str, names: DisplayNames = DEFAULT_NAMES
-) -> list[HeatMap]:
+) -> HeatMaps:
     """Build a heat map of `metric` over two `keys` for each combination of the other settings."""
-    titles = names.format_labels(_select_heat_map_facet_settings(groups, keys))
-    rows, columns = (
-        _sort_distinct_axis_values([group.settings[key] for group in groups]) for key in keys
-    )
-    key_names = names.format_keys(keys)
-    row_labels = [names.format_value(keys[0], value) for value in rows]
-    column_labels = [names.format_value(keys[1], value) for value in columns]
-    per_cell = shorten_keys(_find_per_cell_keys(groups, keys))
-    maps: list[HeatMap] = []
-    for title in dict.fromkeys(titles):
-        map_groups = [group for group, other in zip(groups, titles, strict=True) if other == title]
-        cell_by_values = {
-            get_row_values(one.settings, keys): _build_cell(one, metric, names)
-            for one in map_groups
-        }
-        cells = [[cell_by_values.get((row, column)) for column in columns] for row in rows]
-        used = (name for key, name in per_cell.items() if any(x.settings[key] for x in map_groups))
-        per_method = ", ".join(used)
-        parts = [title] * (len(set(titles)) > 1) + [f"each with its own {per_method}"] * bool(
-            per_method
-        )
-        full_title = "; ".join(parts)
-        maps.append(
-            HeatMap(
-                full_title, key_names[keys[0]], key_names[keys[1]], row_labels, column_labels, cells
-            )
-        )
-    return maps
+    rows, facets, per_cell = _split_heat_map_keys(groups, keys, names)
+    titles = names.format_labels([{key: row[key] for key in facets} for row in rows])
+    y_values, x_values = (_sort_axis_values([row[key] for row in rows]) for key in keys)
+    key_names = [*names.format_keys(keys).values()]
+    corner = f"{key_names[0]} ↓  {key_names[1]} →"
+    labels = Column.from_texts(corner, (names.format_value(keys[0], y) for y in y_values))
+    maps = list[HeatMap]()
+    for indices in group_rows(rows, facets).values():
+        cells = {at: _build_cell(groups[at], metric, names) for at in indices}
+        found = {get_row_values(rows[at], keys): cell for at, cell in cells.items()}
+        grid = [[found.get((y, x), (nan, Cell(""))) for x in x_values] for y in y_values]
+        columns = [
+            Column(names.format_value(keys[1], x), [row[at][1] for row in grid])
+            for at, x in enumerate(x_values)
+        ]
+        used = [key for key in per_cell if any(rows[at][key] for at in indices)]
+        own = ", ".join(shorten_keys(used).values())
+        parts = titles[indices[0]] if facets else "", own and f"each with its own {own}"
+        title = "; ".join(filter(None, parts))
+        maps.append(HeatMap(title, Table([labels], columns), [[x for x, _ in row] for row in grid]))
+    direction = get_metric_direction(metric, groups)
+    return HeatMaps(names.format_heading(metric), key_names, maps, direction)
 
 
-def explain_skipped_heat_maps(
-    groups: list[Group], keys: tuple[str, str], needs_half_filled: bool
-) -> str:
-    """Return a message if the heat maps would be too large, too many or too sparse; else "".
+def _split_heat_map_keys(
+    groups: list[Group], axis_keys: Sequence[str], names: DisplayNames
+) -> tuple[list[Settings], list[str], list[str]]:
+    """Return the groups' settings, the keys that give separate maps, and those set per method.
 
-    Args:
-        groups: All groups of a report.
-        keys: Keys of the rows and columns.
-        needs_half_filled: Whether to skip the maps if fewer than half of their cells have a run.
+    A method is named by `strategy` alone, unless that changes another key of the axes.
     """
-    rows, columns = (len({group.settings[key] for group in groups}) for key in keys)
-    others = {str(one) for one in _select_heat_map_facet_settings(groups, keys)}
-    if max(rows, columns) <= MAX_SIDE and len(others) <= MAX_MAPS:
-        cells = rows * columns * len(others)
-        if not needs_half_filled or 2 * len(groups) >= cells:
-            return ""
-        axes = ",".join(shorten_keys(list(keys)).values())
-        return (
-            f"no heat map, as only {len(groups)} of {cells} cells over {axes} would have a run;"
-            f" --heat {axes} draws it"
-        )
-    return (
-        f"{len(others)} heat maps of {rows} x {columns} over {', '.join(keys)} are too many to"
-        f" look at; at most {MAX_MAPS} of {MAX_SIDE} x {MAX_SIDE} are drawn"
-    )
+    rows = list_settings(groups)
+    merged = names.merge_method_keys(rows)
+    others = [key for key in axis_keys if key != STRATEGY]
+    pairs = zip(merged, rows, strict=True)
+    if all(new.get(key) == old[key] for new, old in pairs for key in others):
+        rows = merged
+    per_cell = [key for key in find_per_method_keys(rows) if key not in axis_keys]
+    facets = [key for key in list_varied_keys(rows) if key not in (*axis_keys, *per_cell)]
+    return rows, facets, per_cell
 
 
-def _select_heat_map_facet_settings(
-    groups: list[Group], axis_keys: tuple[str, str]
-) -> list[dict[str, str]]:
-    """Return, for each group of runs, the swept settings that decide which heat map it is in.
-
-    These are the varying settings other than the two axes, `axis_keys`, and other than those set
-    per method, such as a tuned learning rate.
-    """
-    left_out = (*axis_keys, *_find_per_cell_keys(groups, axis_keys))
-    varied = [key for key in list_varied_settings(groups) if key not in left_out]
-    return [{key: group.settings[key] for key in varied} for group in groups]
+def _build_cell(group: Group, metric: str, names: DisplayNames) -> tuple[float, Cell]:
+    values = [get_final_metric(run, metric) for run in group.runs]
+    if (mean := compute_column_statistics({metric: values})[metric]) is None:
+        return nan, Cell("")
+    mean *= names.get_display_factor(metric)
+    text = "diverged" if isnan(mean) else f"{mean:#.3g}".rstrip(".")
+    return mean, build_cell(text, group.collect_caveats())
 
 
-def _find_per_cell_keys(groups: list[Group], axes: Sequence[str]) -> list[str]:
-    """Return the config keys, besides `axes`, that may differ between the cells of one heat map.
-
-    These keys are set per method instead of swept, such as a tuned learning rate, so their values
-    get no separate maps.
-    """
-    return [
-        key for key in find_per_method_keys([group.settings for group in groups]) if key not in axes
-    ]
+def _sort_axis_values(values: list[str]) -> list[str]:
+    """Return the distinct values: in ascending order if all are numbers or unset."""
+    distinct = [*dict.fromkeys(values)]
+    is_numeric = all(map(is_number, filter(None, distinct)))
+    return sorted(distinct, key=lambda value: float(value or "-inf")) if is_numeric else distinct
 
 
-def choose_default_heat_map_metric(groups: list[Group]) -> str:
-    """Return the name of the metric that a heat map shows without `--metric`.
-
-    It is the first of accuracy, `train_loss` and `local_loss` for which any run has a final value.
-    """
-    runs = [run for group in groups for run in group.runs]
-    metrics = choose_accuracy_metric(groups), "train_loss", "local_loss"
-    defined = (
-        key for key in metrics if any(get_final_metric(run, key) is not None for run in runs)
-    )
-    return next(defined, "train_loss")
-
-
-def _parse_axis_keys(text: str, keys: list[str]) -> tuple[str, str]:
-    """Parse `--heat` into (row key, column key); raise ValueError unless both are in `keys`."""
-    full_keys = {short: key for key, short in shorten_keys(keys).items()} | {
-        key: key for key in keys
-    }
-    requested = [full_keys.get(part.strip(), "") for part in text.split(",")]
-    if len(requested) != 2 or not all(requested) or requested[0] == requested[1]:
-        raise ValueError(
-            f"--heat must be two of the keys that differ between the runs, KEY,KEY, got {text!r};"
-            f" the keys that differ are {', '.join(keys) or 'none'}"
-        )
-    return requested[0], requested[1]
-
-
-def _build_cell(group: Group, metric: str, names: DisplayNames) -> Cell | None:
-    """Build the cell with a group's mean final metric; None if a run lacks the metric."""
-    value = compute_column_statistics({"": [get_final_metric(run, metric) for run in group.runs]})[
-        ""
-    ]
-    if value is None:
-        return None
-    value *= names.get_display_factor(metric)
-    if isnan(value):
-        return Cell(value, "diverged")
-    return Cell(value, append_marks(f"{value:#.3g}".rstrip("."), format_marks(list_caveats(group))))
-
-
-def _sort_distinct_axis_values(values: list[str]) -> list[str]:
-    """Return a setting's distinct values in the order for a heat map axis.
-
-    Numbers are sorted in ascending order, after "" (unset). If any other text occurs, all values
-    keep their order of appearance.
-    """
-    distinct = list(dict.fromkeys(values))
-    try:
-        return sorted(distinct, key=lambda value: float(value or "-inf"))
-    except ValueError:
-        return distinct
-
-
-def choose_color_map(metric_direction: int) -> str:
-    """Return the name of the matplotlib color map in which better values are brighter.
-
-    `metric_direction` is -1 if smaller values of the metric are better.
-    """
-    return "viridis_r" if metric_direction < 0 else "viridis"
-
-
-def draw_heat_maps(
-    maps: list[HeatMap], metric_label: str, path: Path, metric_direction: int = 0
-) -> None:
-    """Save the heat maps as one PNG with a shared color scale; cells without a run stay empty.
-
-    `metric_label` is the text of the color bar. `metric_direction` is -1 if smaller values are
-    better.
-    """
+def draw_heat_maps(heat: HeatMaps, path: Path) -> None:
+    """Save the heat maps as one PNG; cells without a run stay empty."""
     from matplotlib.figure import Figure
 
-    columns = min(MAPS_PER_ROW, len(maps))
-    rows = ceil(len(maps) / columns)
-    # All maps have the same rows and columns.
-    row_label_width, row_label_height = _estimate_text_size(
-        [wrap_label(name, ROW_LABEL_CHARS) for name in maps[0].rows]
-    )
-    column_width, column_label_height = _estimate_text_size(
-        [wrap_label(name, COLUMN_LABEL_CHARS) for name in maps[0].columns]
-    )
-    width = max(3.2, 1.2 + row_label_width + max(0.7, column_width + 0.15) * len(maps[0].columns))
-    titles = [wrap_label(one.title, int(width / CHAR_WIDTH)) for one in maps]
-    title_height = _estimate_text_size(titles)[1]
-    height = max(
-        2.4,
-        0.8
-        + title_height
-        + column_label_height
-        + max(0.5, row_label_height + 0.1) * len(maps[0].rows),
-    )
+    first = heat.maps[0].table
+    y_labels = [wrap_label(cell.text, ROW_LABEL_CHARS) for cell in first.settings[0].cells]
+    x_labels = [wrap_label(column.heading, COLUMN_LABEL_CHARS) for column in first.results]
+    (y_width, y_height), (x_width, x_height) = map(_estimate_text_size, (y_labels, x_labels))
+    width = max(3.2, 1.2 + y_width + max(0.7, x_width + 0.15) * len(x_labels))
+    titles = [wrap_label(one.title, int(width / CHAR_WIDTH)) for one in heat.maps]
+    margins = 0.8 + _estimate_text_size(titles)[1] + x_height
+    height = max(2.4, margins + max(0.5, y_height + 0.1) * len(y_labels))
+    columns = min(MAPS_PER_ROW, len(heat.maps))
+    rows = ceil(len(heat.maps) / columns)
     figure = Figure(figsize=(width * columns + 1, height * rows), layout="constrained")
     grid: Any = figure.subplots(rows, columns, squeeze=False)
-    values = [c.value for one in maps for row in one.cells for c in row if c and isfinite(c.value)]
-    low, high = (min(values), max(values)) if values else (0.0, 1.0)
-    for plot in grid.flat[len(maps) :]:
-        plot.axis("off")
-    images = [
-        _draw_heat_map(plot, one, low, high, metric_direction)
-        for plot, one in zip(grid.flat, maps, strict=False)
-    ]
-    for plot, title in zip(grid.flat, titles, strict=False):
-        plot.set_title(title, fontsize="small")
-    figure.colorbar(images[0], ax=grid, label=metric_label, shrink=0.8)
-    texts = "".join(cell.text for one in maps for row in one.cells for cell in row if cell)
-    if notes := [f"{one.mark}: {one.meaning}" for one in Caveat if one.mark in texts]:
-        lines = (wrap_label(note, int(figure.get_figwidth() / CHAR_WIDTH)) for note in notes)
-        figure.supxlabel("\n".join(lines), fontsize="small")
+    scale = heat.build_color_scale()
+    for panel in grid.flat[len(heat.maps) :]:
+        panel.axis("off")
+    for panel, (_, table, values), title in zip(grid.flat, heat.maps, titles, strict=False):
+        panel.imshow(values, cmap=scale.cmap, norm=scale.norm, aspect="auto")
+        panel.set_title(title, fontsize="small")
+        panel.set_xticks(range(len(x_labels)), x_labels)
+        panel.set_yticks(range(len(y_labels)), y_labels)
+        panel.set(ylabel=wrap_label(heat.keys[0]), xlabel=wrap_label(heat.keys[1]))
+        for x, column in enumerate(table.results):
+            for y, cell in enumerate(column.cells):
+                color = choose_text_color(scale, values[y][x])
+                panel.text(x, y, str(cell), ha="center", va="center", color=color, fontsize="small")
+    figure.colorbar(scale, ax=grid, label=wrap_label(heat.label), shrink=0.8)
+    if notes := explain_heat_marks([heat]):
+        chars = int(figure.get_figwidth() / CHAR_WIDTH)
+        figure.supxlabel("\n".join(wrap_label(note, chars) for note in notes), fontsize="small")
     save_png(figure, path)
+
+
+def explain_heat_marks(heats: Sequence[HeatMaps]) -> list[str]:
+    """Return the notes on the marks in some maps."""
+    marks = {mark for heat in heats for one in heat.maps for mark in one.table.collect_marks()}
+    return [f"{one.mark}: {one.meaning}" for one in Caveat if one.mark in marks]
 
 
 def _estimate_text_size(texts: list[str]) -> tuple[float, float]:
     """Estimate the maximum width and height of the texts in inches."""
     lines = [text.split("\n") for text in texts]
-    return CHAR_WIDTH * max(len(one) for some in lines for one in some), LINE_HEIGHT * max(
-        map(len, lines)
-    )
-
-
-def _draw_heat_map(
-    plot: Any, heat_map: HeatMap, low: float, high: float, metric_direction: int
-) -> Any:
-    """Draw one annotated heat map with colors from `low` to `high`, and return its image.
-
-    `metric_direction` is -1 if smaller values are better.
-    """
-    values = [[cell.value if cell else float("nan") for cell in row] for row in heat_map.cells]
-    image = plot.imshow(
-        values, cmap=choose_color_map(metric_direction), vmin=low, vmax=high, aspect="auto"
-    )
-    plot.set_xticks(
-        range(len(heat_map.columns)),
-        [wrap_label(name, COLUMN_LABEL_CHARS) for name in heat_map.columns],
-    )
-    plot.set_yticks(
-        range(len(heat_map.rows)), [wrap_label(name, ROW_LABEL_CHARS) for name in heat_map.rows]
-    )
-    plot.set(xlabel=wrap_label(heat_map.column_key), ylabel=wrap_label(heat_map.row_key))
-    for i, row in enumerate(heat_map.cells):
-        for j, cell in enumerate(row):
-            if cell:
-                is_bright = (cell.value > (low + high) / 2) != (metric_direction < 0)
-                needs_dark_text = is_bright or not isfinite(cell.value)
-                color = "black" if needs_dark_text else "white"
-                plot.text(j, i, cell.text, ha="center", va="center", color=color, fontsize="small")
-    return image
+    longest = max(len(one) for some in lines for one in some)
+    return CHAR_WIDTH * longest, LINE_HEIGHT * max(map(len, lines))

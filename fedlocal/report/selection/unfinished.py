@@ -9,18 +9,20 @@ from typing import Any
 from fedlocal.config.errors import ConfigError
 from fedlocal.migrations import read_stored
 from fedlocal.migrations.results import list_unfinished_rules
-from fedlocal.report.overrides import UNFINISHED, add_setting, is_unfinished
 from fedlocal.report.runs import (
     FinishedRun,
+    add_settings,
     build_run_labels,
     create_run,
     find_folders_containing,
+    is_unfinished,
     note_unfinished_runs,
     parse_metrics_csv,
+    read_hydra_yaml,
     read_run,
     read_runs,
 )
-from fedlocal.report.selection.hydra_records import read_hydra_yaml
+from fedlocal.report.settings import UNFINISHED
 from fedlocal.runs.record.record import load_record
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_text, wrap_parse_errors
@@ -70,11 +72,7 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
 
 
 def _read_unfinished_run(folder: Path) -> FinishedRun | None:
-    """Read the results so far of an interrupted or active run; None if it completed no round.
-
-    Its summary is made of the latest value of each metric and the settings stored at its start. The
-    added setting `unfinished` marks the run.
-    """
+    """Read a run with the latest value of each metric as its summary; None without a round."""
     path = folder / METRICS_CSV
     text = read_text(path) if path.exists() else ""
     # A process that was killed, or is still writing, may leave a part of a row.
@@ -85,14 +83,11 @@ def _read_unfinished_run(folder: Path) -> FinishedRun | None:
     metrics = {key: value for key, value in last.items() if isfinite(value) or key == "epsilon"}
     with wrap_parse_errors(folder / ORIGIN, "the origin of a run"):
         run = create_run(folder, folder.name, rows, metrics | _rebuild_summary_settings(folder))
-    return add_setting(run, UNFINISHED, f"round {rows[-1]['round']}")
+    return add_settings(run, {UNFINISHED: f"round {rows[-1]['round']}"})
 
 
 def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
-    """Return the seed, overrides, config etc. that an unfinished run's summary.json would hold.
-
-    They are read from the files that the run wrote at its start.
-    """
+    """Return the settings of a run's summary, from the files that it wrote at its start."""
     origin = read_stored("origin", folder / ORIGIN)
     config = origin["config"]
     overrides = [*map(str, origin["overrides"])]
@@ -111,10 +106,7 @@ def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
 def _read_hydra_group_choices(
     folder: Path, overrides: list[str], config: dict[str, Any]
 ) -> dict[str, str]:
-    """Return the option that a run chose for each Hydra config group, such as `strategy: fedavg`.
-
-    The run's `overrides` take precedence over the choices stored in its .hydra/hydra.yaml.
-    """
+    """Return the option of each config group; `overrides` take precedence over Hydra's record."""
     prefix = "hydra.runtime.choices."
     recorded = {
         key.removeprefix(prefix): value

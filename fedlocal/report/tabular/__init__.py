@@ -1,1 +1,1 @@
-"""The tables of a report, as CSV, Markdown and LaTeX."""
+"""The tables of a report: one description, what fills it, and its writers."""

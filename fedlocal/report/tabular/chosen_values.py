@@ -1,107 +1,87 @@
 """The table of the chosen hyperparameter values, with the results of all candidates."""
 
-from pathlib import Path
-
-import pandas as pd
-
-from fedlocal.report.analysis.caveats import CAVEATS, Caveat, format_caveat_names, format_marks
-from fedlocal.report.analysis.tuning import TuningResult, is_test_metric, list_choice_caveats
+from fedlocal.report.analysis.series import Row
+from fedlocal.report.analysis.tuning import collect_choice_caveats, is_test_metric, list_criteria
 from fedlocal.report.choices import Choice, Criterion, Trial
-from fedlocal.report.overrides import list_varied_keys
-from fedlocal.report.printing import DisplayNames
-from fedlocal.report.runs import Group
-from fedlocal.report.selection.stored_warnings import is_private_run
-from fedlocal.report.tabular.paper_table import (
-    Column,
-    PaperTable,
-    assemble_table,
-    build_setting_columns,
-)
-from fedlocal.report.tabular.ranking import append_marks, explain_marks
-from fedlocal.report.tabular.tables import format_cell, write_csv
-
-CHOSEN_VALUES = "chosen_values"
+from fedlocal.report.names import DisplayNames
+from fedlocal.report.notes.runs import is_private_run
+from fedlocal.report.report import Report
+from fedlocal.report.selection.groups import Caveat, Group
+from fedlocal.report.settings import list_varied_keys
+from fedlocal.report.tabular.columns import build_setting_columns, format_number
+from fedlocal.report.tabular.csv_files import CAVEATS, format_caveat_names
+from fedlocal.report.tabular.table import Cell, Column, Table, build_cell
 
 
-def build_chosen_table(
-    tuning: TuningResult, names: DisplayNames, with_candidates: bool = True
-) -> PaperTable:
-    """Build a table with a row for each choice."""
-    groups, choices = zip(*_list_choices(tuning), strict=True)
-    rows = [group.settings for group in groups]
-    columns = build_setting_columns(rows, list_varied_keys(rows), names)
-    no_bold = [False] * len(rows)
+def build_chosen_table(report: Report, with_candidates: bool = True) -> Table:
+    """Build a table with a row for each choice of a tuned report."""
+    names = report.names
+    rows = [group.settings for group in report.groups for _ in group.choices]
+    choices = [choice for group in report.groups for choice in group.choices]
 
-    def format_choice(key: str, choice: Choice) -> str:
-        is_edge = key in choice.edge_keys
-        caveats = [x for x in list_choice_caveats(choice) if is_edge or x is not Caveat.GRID_EDGE]
+    def build_value_cell(key: str, choice: Choice) -> Cell:
+        of_other_keys = set() if key in choice.edge_keys else {Caveat.GRID_EDGE}
         value = names.format_value(key, choice.best.values.get(key, ""))
-        return append_marks(value, format_marks(caveats))
+        return build_cell(value, collect_choice_caveats(choice) - of_other_keys)
 
     keys = [*dict.fromkeys(key for choice in choices for key in choice.best.values)]
-    for key, heading in names.format_keys(keys).items():
-        columns.append(Column(heading, [format_choice(key, one) for one in choices], no_bold))
-    if with_candidates:
-        tried = [_describe_trials(choice, names) for choice in choices]
-        columns.append(Column("candidates", tried, no_bold))
-    table = assemble_table(columns)
-    return table._replace(notes=[*describe_tuning(tuning, names), *explain_marks(table.texts)])
-
-
-def describe_tuning(tuning: TuningResult, names: DisplayNames) -> list[str]:
-    """Return the notes that say how the values of a table were chosen."""
-    if not tuning.criteria:
-        return []
-    keys = " and ".join(names.format_keys([*tuning.best_values[0]]).values())
-    criteria = ", or ".join(_describe_criterion(one, names) for one in tuning.criteria)
-    notes = [
-        f"Each result uses the {keys} with {criteria}{' on other seeds' * tuning.has_fresh_seeds}."
+    columns = [
+        Column(heading, [build_value_cell(key, choice) for choice in choices])
+        for key, heading in names.format_keys(keys).items()
     ]
-    if not all(choice.criterion for _, choice in _list_choices(tuning)):
-        notes.append("Some results had only one candidate, and are not tuned.")
-    if not tuning.has_fresh_seeds and any(is_test_metric(one.metric) for one in tuning.criteria):
-        notes.append("This selection used test examples, so the results are optimistically biased.")
-    if tuning.has_other_clock and any(one.target is not None for one in tuning.criteria):
-        notes.append("The tuning runs keep the times of the sweep's own clock.")
-    if tuning.has_fresh_seeds and any(is_private_run(one.runs[0]) for one in tuning.groups):
-        notes.append("No epsilon includes the privacy cost of the tuning runs.")
-    return notes
+    if with_candidates:
+        tried = (_describe_trials(choice, names) for choice in choices)
+        columns.append(Column.from_texts("candidates", tried))
+    settings = build_setting_columns(rows, list_varied_keys(rows), names)
+    table = Table([*settings, *columns[:-1]], columns[-1:], describe_tuning(report))
+    return table.add_notes(table.explain_marks())
 
 
-def write_chosen_table(tuning: TuningResult, names: DisplayNames, folder: Path) -> None:
-    """Write the table as .md and .tex, and a .csv file with a row for each candidate."""
-    for kind in ("md", "tex"):
-        # The candidates would not fit a page.
-        table = build_chosen_table(tuning, names, with_candidates=kind == "md")
-        table.write(folder / f"{CHOSEN_VALUES}.{kind}")
-    rows = [
-        group.settings
-        | trial.values
-        | {
+def tabulate_candidates(groups: list[Group]) -> list[Row]:
+    """Return the rows of chosen_values.csv, one for each candidate."""
+    return [
+        {
+            **group.settings,
+            **trial.values,
             "chosen": trial is choice.best,
             "metric": choice.criterion and choice.criterion.metric,
             "score": trial.score,
             "seconds_to_target": trial.seconds,
             "diverged_runs": trial.diverged,
-            CAVEATS: format_caveat_names(list_choice_caveats(choice) * (trial is choice.best)),
+            CAVEATS: format_caveat_names(collect_choice_caveats(choice)) * (trial is choice.best),
         }
-        for group, choice in _list_choices(tuning)
+        for group in groups
+        for choice in group.choices
         for trial in choice.trials
     ]
-    write_csv(pd.DataFrame(rows, dtype=object), folder / f"{CHOSEN_VALUES}.csv")
 
 
-def _list_choices(tuning: TuningResult) -> list[tuple[Group, Choice]]:
-    pairs = zip(tuning.groups, tuning.choices, strict=True)
-    return [(group, choice) for group, choices in pairs for choice in choices]
+def describe_tuning(report: Report) -> list[str]:
+    """Return the notes that say how the values of a table were chosen, if any were."""
+    tuning, names, criteria = report.tuning, report.names, list_criteria(report.groups)
+    if tuning is None or not criteria:
+        return []
 
+    def describe(criterion: Criterion) -> str:
+        metric = names.format_metric(criterion.metric)
+        if criterion.target is None:
+            return f"the best {metric}"
+        level = names.format_metric_value(criterion.metric, criterion.target)
+        return f"the shortest time to a {metric} of {level}"
 
-def _describe_criterion(criterion: Criterion, names: DisplayNames) -> str:
-    metric = names.format_metric(criterion.metric)
-    if criterion.target is None:
-        return f"the best {metric}"
-    level = names.format_metric_value(criterion.metric, criterion.target)
-    return f"the shortest time to a {metric} of {level}"
+    keys = " and ".join(names.format_keys(tuning.keys).values())
+    seeds = " on other seeds" * tuning.has_fresh_seeds
+    notes = [f"Each result uses the {keys} with {', or '.join(map(describe, criteria))}{seeds}."]
+    if not all(choice.criterion for group in report.groups for choice in group.choices):
+        notes.append("Some results had only one candidate, and are not tuned.")
+    if not tuning.has_fresh_seeds and any(is_test_metric(one.metric) for one in criteria):
+        notes.append("This selection used test examples, so the results are optimistically biased.")
+    uses_times = any(one.target is not None for one in criteria)
+    if report.options.clock and tuning.has_fresh_seeds and uses_times:
+        notes.append("The tuning runs keep the times of the sweep's own clock.")
+    if tuning.has_fresh_seeds and any(map(is_private_run, report.runs)):
+        notes.append("No epsilon includes the privacy cost of the tuning runs.")
+    return notes
 
 
 def _describe_trials(choice: Choice, names: DisplayNames) -> str:
@@ -113,8 +93,8 @@ def _describe_trials(choice: Choice, names: DisplayNames) -> str:
         if trial.diverged or trial.score is None:
             return "diverged"
         if trial.seconds is not None:
-            return f"{format_cell(trial.seconds)} s"
-        score = format_cell(trial.score * names.get_display_factor(criterion.metric))
+            return f"{format_number(trial.seconds)} s"
+        score = format_number(trial.score * names.get_display_factor(criterion.metric))
         return score if criterion.target is None else f"missed at {score}"
 
     return "; ".join(

@@ -1,53 +1,51 @@
 """The self-contained page report.html, which works offline."""
 
 from base64 import b64encode
+from dataclasses import replace
 from io import BytesIO
+from itertools import product
+from math import isnan
 from pathlib import Path
 from typing import Any
 
 from fedlocal.config.per_strategy import PER_STRATEGY
-from fedlocal.report.analysis.comparison_keys import describe_repeated_groups
-from fedlocal.report.analysis.loss_growth import list_loss_growth_notes
-from fedlocal.report.answer.figure import render_target_figure
-from fedlocal.report.answer.table import build_answer
-from fedlocal.report.figures.graphs import rebuild_communication_graphs
-from fedlocal.report.figures.lines import DPI
+from fedlocal.report.analysis.comparable import choose_accuracy_metric
+from fedlocal.report.analysis.goals import TARGET_COSTS, choose_target_accuracy
+from fedlocal.report.analysis.results import Measure
+from fedlocal.report.analysis.series import AXES, COSTS, list_logged_metrics
+from fedlocal.report.figures.drawing import WIDE_INCHES, draw_plot
+from fedlocal.report.figures.heat_maps import (
+    HeatMap,
+    HeatMaps,
+    build_heat_maps,
+    choose_text_color,
+    explain_heat_marks,
+)
+from fedlocal.report.figures.layout import lay_out_plot
+from fedlocal.report.figures.plots import build_metric_plot
+from fedlocal.report.figures.styles import assign_line_styles
+from fedlocal.report.notes.runs import note_grown_losses
+from fedlocal.report.ranking import build_answer, build_target_plot
 from fedlocal.report.report import Report
-from fedlocal.report.selection.conditions import EXPERIMENT_METHOD
+from fedlocal.report.selection.groups import list_settings
+from fedlocal.report.settings import count_combinations
 from fedlocal.report.tabular.chosen_values import build_chosen_table
 from fedlocal.report.tabular.published import build_published_table
-from fedlocal.report.tabular.ranking import MARK_NOTES
-from fedlocal.report.webpage.page_charts import (
-    build_graph_charts,
-    build_partition_charts,
-    charts_to_json,
-)
-from fedlocal.report.webpage.page_curves import (
-    BAND_CAPTION,
-    build_curve_charts,
-    build_line_styles,
-    choose_initial_charts,
-    list_legend_entries,
-)
-from fedlocal.report.webpage.page_tables import (
-    render_cost_to_target_tables,
-    render_group_table,
-    render_heat_map_tables,
-    render_paper_table,
-    render_run_table,
-    render_text_table,
-)
+from fedlocal.report.tabular.results import build_cost_table, build_group_table, build_run_table
+from fedlocal.report.tabular.table import Cell, Table
+from fedlocal.report.tabular.writers import to_html
+from fedlocal.report.webpage.charts import Chart, charts_to_json, describe_line, render_chart
+from fedlocal.report.webpage.graphs import build_graph_charts
+from fedlocal.report.webpage.partitions import build_partition_charts
 from fedlocal.utils.escaping import escape_html
 
 TEMPLATE_FOLDER = Path(__file__).with_name("page")
+# For each fraction, cost tables show the best accuracy that this fraction of the groups reach.
+GROUP_FRACTIONS = (0.25, 0.5, 0.75, 1.0)
 
 
 def check_plotly_installed() -> None:
-    """Check that plotly, which the HTML report needs, is installed.
-
-    Raises:
-        ValueError: plotly is not installed.
-    """
+    """Raise ValueError unless plotly, which the page needs, is installed."""
     try:
         import plotly  # noqa: F401
     except ModuleNotFoundError as error:
@@ -55,10 +53,7 @@ def check_plotly_installed() -> None:
 
 
 def write_html_report(report: Report, path: Path) -> None:
-    """Write the report as a single interactive HTML file that works offline.
-
-    The file embeds plotly.js (MIT license, about 5 MB).
-    """
+    """Write the report as one interactive file, with plotly.js (MIT license, about 5 MB)."""
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
     from plotly.offline import get_plotlyjs
 
@@ -70,66 +65,102 @@ def write_html_report(report: Report, path: Path) -> None:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    templates.filters["json"] = charts_to_json
-    names = report.figure_options.names
-    groups = names.relabel_groups(report.groups)
-    graphs = rebuild_communication_graphs(groups)
-    graph_notes = [
-        f"the graph of {label} is not drawn: {why}" for label, why in graphs.errors.items()
-    ]
-    settings = groups[0].settings
-    shared_keys = [key for key in settings if len({one.settings[key] for one in groups}) == 1]
-    shared = {
-        key: names.format_value(key, settings[key]) for key in shared_keys if key != PER_STRATEGY
-    }
-    curves = build_curve_charts(report.displayed_groups, report.figure_options)
-    published = (
-        build_published_table(report.published_comparisons, names)
-        if report.published_comparisons
-        else None
-    )
-    chosen = report.tuning and build_chosen_table(report.tuning, names)
-    growth_notes = list_loss_growth_notes(report.runs)
-    table_notes = [note for note in report.run_table_notes if note not in growth_notes]
+    templates.filters.update(json=charts_to_json, html=to_html)
+    names = report.names
+    rows = names.merge_method_keys(list_settings(report.groups))
+    graphs, graph_notes = build_graph_charts(report.groups, names.format_labels(rows))
+    shared = [key for key in rows[0] if rows[0][key] and count_combinations(rows, [key]) == 1]
+    runs = build_run_table(report)
+    image = BytesIO()
+    if report.has_stated_target and (plot := build_target_plot(report)):
+        draw_plot(plot, image, report.figure_options._replace(width=WIDE_INCHES))
+    heats = build_page_heat_maps(report)
+    published = report.published_comparisons
     page = templates.get_template("page.html").render(
         plotly=get_plotlyjs,
-        runs=len(report.runs),
-        groups=report.groups,
-        alike=[f"{key}={value}" for key, value in shared.items() if value],
+        report=report,
+        alike=[
+            f"{key}={names.format_value(key, rows[0][key])}"
+            for key in shared
+            if key != PER_STRATEGY
+        ],
         notes=report.notes + graph_notes,
-        warnings=report.warnings,
-        below=describe_repeated_groups(report.displayed_groups, names) + table_notes,
-        growth_notes=growth_notes,
-        ranking=_render_ranking(report) if report.has_stated_target else None,
-        published=published and render_text_table(published.texts, "published"),
-        published_notes=published and published.notes,
-        target=render_cost_to_target_tables(report),
-        lines=list_legend_entries(
-            build_line_styles(report.displayed_groups, report.figure_options)
+        answer=report.has_stated_target and build_answer(report),
+        image=b64encode(image.getvalue()).decode(),
+        results=build_group_table(report).add_notes(report.run_table_notes),
+        chosen=report.tuning and build_chosen_table(report),
+        published=published and build_published_table(published, names),
+        curves=build_curve_section(report),
+        costs=build_cost_tables(report),
+        heats=heats,
+        heat_notes=explain_heat_marks(heats),
+        partitions=build_partition_charts(report.runs, report.run_keys),
+        graphs=graphs,
+        runs=replace(
+            runs, settings=[runs.settings[0], *(x for x in runs.settings[1:] if not x.is_constant)]
         ),
-        curves=curves,
-        first=choose_initial_charts(report.groups, curves),
-        band=BAND_CAPTION if any(group.size > 1 for group in report.groups) else "",
-        heat=render_heat_map_tables(report),
-        partitions=build_partition_charts(report.runs),
-        graphs=build_graph_charts(graphs.layouts),
-        results=render_group_table(report, [*shared_keys, EXPERIMENT_METHOD]),
-        single=render_run_table(report, shared_keys),
-        mark_notes=MARK_NOTES,
-        chosen=chosen and render_text_table(chosen.texts, "chosen"),
-        chosen_notes=chosen and chosen.notes,
+        growth_notes=[*note_grown_losses(report.runs)],
     )
     path.write_text(page, encoding="utf-8", newline="")
 
 
-def _render_ranking(report: Report) -> dict[str, Any]:
-    """Return the texts, the table and the figure of the section with the ranking."""
-    answer = build_answer(report)
-    image = BytesIO()
-    if figure := render_target_figure(report):
-        figure.savefig(image, format="png", dpi=DPI)
+def build_curve_section(report: Report) -> dict[str, Any]:
+    """Return the `charts` of each metric along each axis, the `first` ones, and the `legend`.
+
+    The page opens with accuracy and loss along local steps, since rounds may differ in length.
+    """
+    groups = report.displayed_groups
+    styles = assign_line_styles(list_settings(groups), report.figure_options)
+    charts = dict[tuple[str, str], Chart]()
+    for metric, axis in product(list_logged_metrics(groups), AXES):
+        layout = lay_out_plot(build_metric_plot(groups, metric, axis, report.names), styles)
+        if layout.lines:
+            charts[metric, axis] = render_chart(layout)
+    usual = choose_accuracy_metric(groups), "train_loss", "local_loss"
+    wanted = [(metric, "local_steps") for metric in usual]
+    legend = {style[:2]: describe_line(styles, style) for style in styles.line_styles}
+    first = [[*charts].index(one) for one in wanted if one in charts][:2] or [0]
+    return {"charts": [*charts.values()], "first": first, "legend": [*legend.values()]}
+
+
+def build_cost_tables(report: Report) -> dict[str, Table]:
+    """Return a table for each cost, with a column for the target and for other accuracies."""
+    if (target := report.target) is None:
+        return {}
+    others = filter(None, (choose_target_accuracy(report.groups, one) for one in GROUP_FRACTIONS))
+    levels = sorted({target, *(one for one in others if one.metric == target.metric)})
     return {
-        "answer": answer,
-        "table": render_paper_table(answer.table, "ranking"),
-        "image": b64encode(image.getvalue()).decode(),
+        cost: build_cost_table(report, [Measure(cost, level) for level in levels])
+        for cost in sorted(TARGET_COSTS, key=lambda cost: cost != "bytes")
     }
+
+
+def build_page_heat_maps(report: Report) -> list[HeatMaps]:
+    """Return the colored maps of the report's metric, and of each standard one that varies."""
+    if (keys := report.heat_map_keys) is None:
+        return []
+    usual = choose_accuracy_metric(report.groups), "train_loss", "test_loss", *COSTS, "wall_seconds"
+    heats = list[HeatMaps]()
+    for metric in dict.fromkeys([report.metric, *usual]):
+        heat = build_heat_maps(report.groups, keys, metric, report.names)
+        columns = (column for one in heat.maps for column in one.table.results)
+        texts = {cell.text for column in columns for cell in column.cells}
+        if metric == report.metric or len(texts - {""}) > 1:
+            scale = heat.build_color_scale()
+            heats.append(heat._replace(maps=[_color_cells(one, scale) for one in heat.maps]))
+    return heats
+
+
+def _color_cells(heat_map: HeatMap, scale: Any) -> HeatMap:
+    from matplotlib.colors import to_hex
+
+    def color_cell(cell: Cell, value: float) -> Cell:
+        background = to_hex(scale.to_rgba(value))
+        colors = f"background: {background}; color: {choose_text_color(scale, value)}"
+        return cell if isnan(value) else replace(cell, colors=colors)
+
+    pairs = zip(heat_map.table.results, zip(*heat_map.values, strict=True), strict=True)
+    columns = [
+        replace(one, cells=[*map(color_cell, one.cells, x, strict=True)]) for one, x in pairs
+    ]
+    return heat_map._replace(table=replace(heat_map.table, results=columns))

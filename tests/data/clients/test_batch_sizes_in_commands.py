@@ -11,7 +11,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.user_app.strategy_checks import check_supports_user_loop
-from fedlocal.report.analysis.protocols import describe_training_setup
+from fedlocal.report.notes.protocols import describe_training_setup
 from fedlocal.report.runs import read_runs
 from tests.support.flower.lab import Lab
 from tests.support.problems.batch_sizes import BY_BATCH, assert_close, train_plainly

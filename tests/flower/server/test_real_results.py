@@ -3,13 +3,14 @@
 import pytest
 
 from fedlocal.flower.runtime import _print_log_line_if_relevant
-from fedlocal.report.analysis.measured_seconds import has_measured_seconds
-from fedlocal.report.analysis.update_shares import list_site_update_share_notes
-from fedlocal.report.figures import curves
-from fedlocal.report.figures.sweep_plots import build_metric_plot
+from fedlocal.report.analysis.clocks import has_measured_seconds
+from fedlocal.report.figures import plots
+from fedlocal.report.figures.plots import build_metric_plot
+from fedlocal.report.notes.runs import note_update_shares
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_run
-from fedlocal.report.tabular.for_paper import build_paper_tables
+from fedlocal.report.tabular.results import build_paper_tables
+from fedlocal.report.tabular.writers import to_markdown
 from fedlocal.report.webpage.page import write_html_report
 from tests.support.flower.delays import is_update, name_site
 from tests.support.report.folders import amended, run_folder
@@ -27,13 +28,13 @@ def test_a_report_has_measured_seconds_and_the_shares(lab, monkeypatch):
     report = build_report([read_run(lab.folder, "6")], ReportOptions())
     write_html_report(report, lab.home / "page.html")
     page = (lab.home / "page.html").read_text(encoding="utf-8")
-    for text in (page, build_paper_tables(report).results.to_markdown()):
+    for text in (page, to_markdown(build_paper_tables(report).results)):
         assert text.count("measured seconds") and not text.count("simulated seconds")
         assert text.count("run 6: site north sent 50%, site south sent 50%, site west sent 0%")
     plot = build_metric_plot(report.groups, "test_loss", "seconds", report.figure_options.names)
     figures = []
-    monkeypatch.setattr(curves, "save_png", lambda figure, path: figures.append(figure))
-    curves.draw_training_curves(report.groups, lab.home / "curves.png")
+    monkeypatch.setattr(plots, "save_png", lambda figure, path: figures.append(figure))
+    plots.draw_training_curves(report.groups, lab.home / "curves.png")
     assert plot.x_label == figures[0].axes[-1].get_xlabel() == "measured seconds"
 
 
@@ -48,4 +49,4 @@ def test_sites_that_follow_a_stored_order_have_no_shares(tmp_path):
     folder = run_folder(tmp_path / "0", choices={"clock": "arrivals"})
     run = read_run(amended(folder, sites=[{"name": "north"}]), "0")
     assert has_measured_seconds(run)
-    assert list_site_update_share_notes([run]) == []
+    assert [*note_update_shares([run])] == []

@@ -7,7 +7,7 @@ import pytest
 import statsmodels.api as sm
 from sklearn import metrics
 
-from fedlocal.report.analysis import classifier
+from fedlocal.report.analysis import predictions as classifier
 
 RNG = np.random.default_rng(0)
 # Rounded, so that some are equal.
@@ -62,9 +62,8 @@ def test_copies_within_a_group_add_no_information():
 
 def test_curves():
     tested = of(TARGETS, LOGITS)
-    assert np.trapezoid(
-        tested.compute_roc_curve(), classifier.FALSE_POSITIVE_RATES
-    ) == pytest.approx(tested.compute_auc()[0], abs=2e-3)
+    rates, sensitivities = tested.compute_roc_curve()
+    assert np.trapezoid(sensitivities, rates) == pytest.approx(tested.compute_auc()[0], abs=2e-3)
     predicted, observed = tested.compute_calibration_curve(5)
     assert (np.diff(predicted) > 0).all() and observed.mean() == pytest.approx(TARGETS.mean())
 

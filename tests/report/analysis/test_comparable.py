@@ -13,7 +13,7 @@ import fedlocal
 import strategies
 from fedlocal.report.analysis.comparable import choose_accuracy_metric, drop_incomparable_metrics
 from fedlocal.report.command import main as report
-from fedlocal.report.figures.sweep_plots import draw_paper_figure
+from fedlocal.report.figures.plots import draw_paper_figure
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
@@ -21,6 +21,7 @@ from fedlocal.utils.checksums import write_checksums
 from fedlocal.utils.reading import read_json
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
+from tests.support.report.tables import read_numbers
 
 HEAD = {"model": {"personal": ["head"]}}
 
@@ -35,12 +36,12 @@ def test_personal_models_are_compared_on_the_clients_own_data(tmp_path):
         tmp_path / "1", "H=2", accuracies=(0.2, 0.29), columns=clients(0.6, 0.91), config=HEAD
     )
     found = build_report(read_runs([tmp_path]), ReportOptions())
-    assert found.run_table["test_accuracy"].tolist() == [0.88, None]
-    assert found.run_table["client_accuracy_mean"].tolist() == [0.86, 0.91]
-    assert found.run_table["train_loss"].notna().all()
+    assert read_numbers(found, "summary")["test_accuracy"].tolist() == [0.88, None]
+    assert read_numbers(found, "summary")["client_accuracy_mean"].tolist() == [0.86, 0.91]
+    assert read_numbers(found, "summary")["train_loss"].notna().all()
     assert found.metric == choose_accuracy_metric(found.groups) == "client_accuracy_mean"
     # What half of the groups reach.
-    assert found.target == 0.91 and found.target_table["reached"].tolist() == [0, 1]
+    assert found.target.value == 0.91 and [*map(found.target.count_hits, found.groups)] == [0, 1]
     (note,) = found.notes
     assert note.startswith("test_* and validation_* of runs with personal parameters are left out")
 
@@ -53,7 +54,10 @@ def test_a_shared_model_beside_the_clients_own_stays_in_the_table(tmp_path):
     (tmp_path / "1/personal.safetensors").touch()
     write_checksums(tmp_path / "1", {})
     found = build_report(read_runs([tmp_path]), ReportOptions())
-    assert found.run_table["test_accuracy"].tolist() == [0.88, 0.89] and found.notes == []
+    assert (
+        read_numbers(found, "summary")["test_accuracy"].tolist() == [0.88, 0.89]
+        and found.notes == []
+    )
     assert found.metric == "client_accuracy_mean"
 
 
@@ -66,8 +70,8 @@ def test_a_model_that_no_client_uses_is_left_out(tmp_path, kind, shown):
     (tmp_path / "1/personal.safetensors").touch()
     write_checksums(tmp_path / "1", {})
     found = build_report(read_runs([tmp_path]), ReportOptions())
-    assert found.run_table["test_accuracy"].tolist() == shown
-    assert found.run_table["train_loss"].notna().tolist() == [True, kind == "beside"]
+    assert read_numbers(found, "summary")["test_accuracy"].tolist() == shown
+    assert read_numbers(found, "summary")["train_loss"].notna().tolist() == [True, kind == "beside"]
 
 
 @pytest.mark.parametrize(
@@ -155,7 +159,7 @@ def test_a_single_run_explains_its_test_scores(cli):
 
 @pytest.mark.parametrize("axis", ["rounds", "H"])
 def test_a_figure_tells_hidden_lines_from_missing_ones(tmp_path, monkeypatch, axis):
-    monkeypatch.setattr("fedlocal.report.figures.sweep_plots.draw_panels", lambda *_, **__: [])
+    monkeypatch.setattr("fedlocal.report.figures.plots.draw_panels", lambda *_, **__: [])
     run_folder(tmp_path / "0", "K=1", "H=1")
     run_folder(tmp_path / "1", "K=1", "H=2")
     run_folder(tmp_path / "2", "K=2", "H=1", config=HEAD)

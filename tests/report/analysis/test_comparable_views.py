@@ -1,6 +1,6 @@
 """Heat maps, curves and the page's cost table compare the same runs as the tables do."""
 
-import re
+from math import isnan
 
 import pytest
 from matplotlib import colormaps
@@ -8,13 +8,18 @@ from matplotlib.colors import to_hex
 
 from fedlocal.report import write
 from fedlocal.report.figures import heat_maps as drawing
+from fedlocal.report.figures.drawing import render_figure
 from fedlocal.report.figures.heat_maps import build_heat_maps
-from fedlocal.report.figures.panels import render_figure
-from fedlocal.report.figures.sweep_plots import build_metric_plot
-from fedlocal.report.webpage.page_curves import build_line_styles
-from fedlocal.report.webpage.page_tables import render_cost_to_target_tables, render_heat_map_tables
+from fedlocal.report.figures.layout import lay_out_plot, style_plot
+from fedlocal.report.figures.plots import build_metric_plot
+from fedlocal.report.figures.styles import FigureOptions
+from fedlocal.report.webpage.page import (
+    build_cost_tables,
+    build_curve_section,
+    build_page_heat_maps,
+)
 from tests.support.report.folders import method_folder, run_folder
-from tests.support.report.html_tables import bold, cells, report
+from tests.support.report.tables import bold, cells, report
 
 # Method a reaches the target first, and ends best.
 ACCURACIES = {"a": (0.5, 0.8, 0.9), "b": (0.5, 0.6, 0.8), "c": (0.5, 0.6, 0.85)}
@@ -32,16 +37,21 @@ def sweep(folder, methods, given=lambda method, period: [], config=lambda method
 def maps(found):
     """Return the values of each heat map by its title."""
     return {
-        one.title: [[cell and cell.value for cell in row] for row in one.cells]
-        for one in build_heat_maps(found.groups, found.heat_map_keys, found.metric)
+        one.title: [[None if isnan(x) else x for x in row] for row in one.values]
+        for one in build_heat_maps(found.groups, found.heat_map_keys, found.metric).maps
     }
 
 
 def cheapest(found):
     """Return the methods that reach the target in a bold number of rounds."""
-    table = render_cost_to_target_tables(found).costs["rounds"]
+    table = build_cost_tables(found)["rounds"]
     head, *rows = cells(table)
-    return {rows[row][0].split(",")[0] for row, column in bold(table) if head[column] == "0.8"}
+    at = head.index("method")
+    return {rows[row][at] for row, column in bold(table) if head[column] == "rounds to 0.8"}
+
+
+def list_lines(found):
+    return build_curve_section(found)["legend"]
 
 
 def lines_over_periods(found):
@@ -56,10 +66,7 @@ def test_an_extended_schedule_is_kept_apart(tmp_path):
         "scheduled_for = 2 rounds": [[0.9, 0.9], [None, None]],
         "default": [[None, None], [0.8, 0.8]],
     }
-    marked = [
-        "scheduled_for = 2 rounds" in line.name
-        for line in build_line_styles(found.displayed_groups)
-    ]
+    marked = ["scheduled_for = 2 rounds" in line["name"] for line in list_lines(found)]
     assert marked == [True, True, False, False] and cheapest(found) == set()
     assert [one["scheduled_for"] for one, *_ in lines_over_periods(found)] == ["2 rounds", ""]
 
@@ -68,9 +75,9 @@ def test_an_extended_schedule_is_kept_apart(tmp_path):
 def test_given_schedules_are_kept_apart_unless_they_are_compared(tmp_path):
     found = sweep(tmp_path, "ab", lambda method, _: [f"rate.shift={2 if method == 'a' else 3}"])
     assert [*maps(found)] == ["shift = 2", "shift = 3"] and cheapest(found) == set()
-    assert [line.name[-9:] for line in build_line_styles(found.displayed_groups)] == 2 * [
-        "shift = 2"
-    ] + 2 * ["shift = 3"]
+    assert [line["name"][-9:] for line in list_lines(found)] == 2 * ["shift = 2"] + 2 * [
+        "shift = 3"
+    ]
     compared = report(tmp_path, target=0.8, compared=["strategy", "rate.shift"])
     assert cheapest(compared) == {"a"}
 
@@ -94,8 +101,7 @@ def test_methods_with_their_own_learning_rates_are_compared(tmp_path, is_tuned_b
     assert all(("lr" in settings) != is_tuned_by_period for settings, *_ in lines)
     note = build_metric_plot(found.displayed_groups, "test_accuracy", "H").note
     assert ("each point with its own lr" in note) == is_tuned_by_period
-    drawn = build_line_styles(found.displayed_groups)
-    assert len({line.panel for line in drawn}) == 1 and len({line[1:3] for line in drawn}) == 6
+    assert len({(line["color"], line["dash"]) for line in list_lines(found)}) == 6
 
 
 def test_a_grid_of_learning_rates_stays_a_dimension(tmp_path):
@@ -114,10 +120,8 @@ def test_the_best_cell_of_a_heat_map_is_the_brightest(tmp_path, monkeypatch, met
         given = {"accuracies": (0.5,), "columns": {metric: (value,)}}
         run_folder(tmp_path / str(value), f"K={clients}", f"H={period}", **given)
     found, figures = report(tmp_path, metric=metric), []
-    ((_, table),) = render_heat_map_tables(found)[found.figure_options.names.format_metric(metric)]
-    row, column = re.search(rf"row(\d)_col(\d) {{\s*background-color: {BRIGHTEST}", table).groups()
-    assert float(cells(table)[int(row) + 1][int(column)]) == best
-
+    table = build_page_heat_maps(found)[0].maps[0].table
+    assert [float(x.text) for row in table.rows for x in row if BRIGHTEST in x.colors] == [best]
     monkeypatch.setattr(write, "draw_training_curves", lambda *_: None)
     monkeypatch.setattr(drawing, "save_png", lambda figure, path: figures.append(figure))
     write.write_report(found, tmp_path)
@@ -132,6 +136,6 @@ def test_runs_without_the_key_are_horizontal_lines(tmp_path):
     for mu, accuracy in ((0.01, 0.7), (1, 0.8)):
         method_folder(tmp_path, "b", f"strategy.mu={mu}", accuracies=(accuracy,))
     plot = build_metric_plot(report(tmp_path).displayed_groups, "test_accuracy", "strategy.mu")
-    (panel,) = render_figure(plot).axes
+    (panel,) = render_figure(lay_out_plot(plot, style_plot(plot, FigureOptions())), 7).axes
     assert [[*line.get_ydata()] for line in panel.get_lines()] == [[0.7, 0.8], [0.9, 0.9]]
     assert panel.get_ylim()[1] > 0.9 and "runs without mu" in plot.note

@@ -5,9 +5,11 @@ import pytest
 from fedlocal.report.command import main
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.webpage.page_tables import render_cost_to_target_tables
+from fedlocal.report.tabular.csv_files import tabulate_target_costs
+from fedlocal.report.webpage.page import build_cost_tables
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
+from tests.support.report.tables import read_numbers
 
 # By accuracy the second method is ahead, and by perplexity the first.
 RUNS = {
@@ -25,7 +27,13 @@ def sweep(folder, *goal):
 
 
 def rounds_of(report):
-    return dict(zip(report.target_table["name"], report.target_table["rounds"], strict=True))
+    return dict(
+        zip(
+            read_numbers(report, "target")["name"],
+            read_numbers(report, "target")["rounds"],
+            strict=True,
+        )
+    )
 
 
 @pytest.mark.parametrize(
@@ -34,9 +42,10 @@ def rounds_of(report):
 )
 def test_the_goal_of_the_runs_is_the_target(tmp_path, mode, rounds):
     report = build_report(sweep(tmp_path, f"goal.mode={mode}"), ReportOptions())
-    assert report.target == 8 and rounds_of(report) == rounds
-    assert {*report.target_table["target metric"]} == {"test_perplexity"}
-    assert "perplexity" in render_cost_to_target_tables(report).accuracy
+    assert report.target.value == 8 and rounds_of(report) == rounds
+    rows = tabulate_target_costs(report.groups, report.target)
+    assert {row["target metric"] for row in rows} == {"test_perplexity"}
+    assert build_cost_tables(report)["rounds"].results[0].heading == "rounds to test perplexity 8"
 
 
 def test_a_given_target_is_an_accuracy(tmp_path):

@@ -1,17 +1,13 @@
-import re
-
 import pytest
 
-from fedlocal.report.analysis.target import (
-    choose_target_accuracy,
-    find_common_metric_target,
-    tabulate_target_costs,
-)
+from fedlocal.report.analysis.goals import Target, choose_target_accuracy, find_common_target
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
-from fedlocal.report.webpage.page_tables import render_cost_to_target_tables
+from fedlocal.report.tabular.csv_files import tabulate_target_costs
+from fedlocal.report.webpage.page import build_cost_tables
 from tests.support.report.folders import run_folder
+from tests.support.report.tables import cells
 
 
 def groups(folder):
@@ -19,7 +15,7 @@ def groups(folder):
 
 
 def rows(folder, target):
-    return tabulate_target_costs(groups(folder), target).to_dict("records")
+    return tabulate_target_costs(groups(folder), Target("test_accuracy", target))
 
 
 def test_costs_are_means_over_all_seeds_or_none(tmp_path):
@@ -59,13 +55,13 @@ def test_the_automatic_target_is_reached_by_half_of_the_groups(tmp_path):
         run_folder(tmp_path / str(number), f"K={number + 1}", accuracies=(0.1, best, 0.2))
     # A group reaches what all of its seeds reach.
     run_folder(tmp_path / "4", "K=1", "seed=1", accuracies=(0.99,))
-    assert choose_target_accuracy(groups(tmp_path)) == 0.87
+    assert choose_target_accuracy(groups(tmp_path)).value == 0.87
     assert [row["reached"] for row in rows(tmp_path, 0.87)] == [2, 1, 0, 0]
 
 
 def test_a_target_below_a_percent_is_not_rounded_to_nothing(tmp_path):
     run_folder(tmp_path / "0", accuracies=(0.004,))
-    assert choose_target_accuracy(groups(tmp_path)) == 0.004
+    assert choose_target_accuracy(groups(tmp_path)).value == 0.004
 
 
 @pytest.mark.extended
@@ -77,25 +73,21 @@ def test_the_goal_that_all_runs_share_is_the_target(tmp_path):
     for number, best in enumerate((0.68, 0.65)):
         run_folder(tmp_path / f"{number}", f"H={number + 1}", accuracies=(best,), config=goal(0.6))
     found = build_report(read_runs([tmp_path]), ReportOptions())
-    assert found.target == 0.6 and found.target_table["reached"].tolist() == [1, 1]
-    assert build_report(found.runs, ReportOptions(target=0.66)).target == 0.66
+    assert found.target.value == 0.6 and [*map(found.target.count_hits, found.groups)] == [1, 1]
+    assert build_report(found.runs, ReportOptions(target=0.66)).target.value == 0.66
     for name, config in (("2", goal(0.5)), ("3", goal(0.6, "test_loss")), ("4", goal(None))):
         run_folder(tmp_path / name, f"H={name}", accuracies=(0.6,), config=config)
         other = read_runs([tmp_path / name])
-        assert find_common_metric_target(group_runs([*found.runs, *other])) is None
-    assert find_common_metric_target(group_runs(other)) is None
+        assert find_common_target(group_runs([*found.runs, *other])) is None
+    assert find_common_target(group_runs(other)) is None
 
 
 def test_an_accuracy_that_was_not_measured_is_not_one_that_was_not_reached(tmp_path):
     for number, accuracy in enumerate((0.9, 0.5, None)):
         run_folder(tmp_path / f"{number}", f"H={number + 1}", accuracies=(accuracy,))
     assert [row["reached"] for row in rows(tmp_path, 0.9)] == [1, 0, None]
-    costs = render_cost_to_target_tables(
-        build_report(read_runs([tmp_path]), ReportOptions(target=0.9))
-    ).costs
-    assert re.findall("<td[^>]*>([^<]*)</td>", costs["rounds"])[2::3] == ["1", "-", ""]
-    # Equal costs, or a single one, have no least.
-    assert "font-weight: bold" not in costs["rounds"]
+    costs = build_cost_tables(build_report(read_runs([tmp_path]), ReportOptions(target=0.9)))
+    assert [row[-1] for row in cells(costs["rounds"])[1:]] == ["1", "0 of 1", "-"]
 
 
 def test_without_a_test_set_there_is_none(tmp_path):

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from fedlocal.report.analysis.comparison_keys import split_comparison_keys
 from fedlocal.report.analysis.uncertainty import (
     MetricSample,
     compare_paired,
@@ -17,6 +16,7 @@ from fedlocal.report.analysis.uncertainty import (
 )
 from fedlocal.report.command import main as report
 from fedlocal.report.runs import Repeat
+from fedlocal.report.selection.conditions import split_comparison_keys
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, method_folder
 

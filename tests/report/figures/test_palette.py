@@ -4,10 +4,13 @@ import pytest
 from matplotlib.figure import Figure
 
 from fedlocal.report.command import main as report
-from fedlocal.report.figures.palette import COLORS
+from fedlocal.report.figures.drawing import render_figure
+from fedlocal.report.figures.layout import lay_out_plot, style_plot
+from fedlocal.report.figures.plots import build_metric_plot
+from fedlocal.report.figures.styles import COLORS, FigureOptions
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.webpage.page_curves import build_curve_charts
+from fedlocal.report.webpage.page import build_curve_section
 from tests.support.report.folders import amended, method_folder
 
 pytestmark = pytest.mark.extended
@@ -50,8 +53,19 @@ def test_a_diverged_curve_has_a_cross_and_does_not_stretch_the_axis(tmp_path, dr
     plot = draw()
     assert plot.get_ylim()[1] < 1 and "cross: a run diverged" in capsys.readouterr().err
     assert plot.collections[-1].get_offsets().tolist() == [[20, 0.5]]
-    groups = build_report(read_runs([tmp_path]), ReportOptions()).groups
-    chart = next(one for one in build_curve_charts(groups) if "train loss" in one.name)
+    charts = build_curve_section(build_report(read_runs([tmp_path]), ReportOptions()))["charts"]
+    chart = next(one for one in charts if "train loss" in one.name)
     low, high = chart.layout["yaxis"]["range"]
-    assert chart.layout["yaxis"]["type"] == "log" and 10**low < 0.1 < 0.5 < 10**high < 1
+    assert chart.layout["yaxis"]["type"] == "linear" and low < 0.1 < 0.5 < high < 1
     assert chart.data[-1]["marker"]["symbol"] == "x"
+
+
+def test_a_diverged_value_of_a_setting_is_named_and_does_not_stretch_the_axis(tmp_path):
+    for lr, last in ((0.1, 0.9), (0.2, 0.8), (1e6, float("nan"))):
+        method_folder(tmp_path, "fedavg", f"lr={lr}", accuracies=(0.5, last))
+    plot = build_metric_plot(
+        build_report(read_runs([tmp_path]), ReportOptions()).groups, "train_loss", "lr"
+    )
+    layout = lay_out_plot(plot, style_plot(plot, FigureOptions()))
+    assert layout.list_caption() == ["diverged: lr = 1000000"]
+    assert render_figure(layout, 7).axes[0].get_xlim()[1] < 0.3

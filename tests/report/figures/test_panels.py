@@ -8,10 +8,10 @@ from matplotlib.figure import Figure
 
 from fedlocal.report.analysis.series import Series
 from fedlocal.report.command import main
-from fedlocal.report.figures import panels
-from fedlocal.report.figures.lines import FigureOptions
-from fedlocal.report.figures.panels import Curve, Plot
-from fedlocal.report.figures.sweep_plots import build_metric_plot, draw_paper_figure
+from fedlocal.report.figures import drawing
+from fedlocal.report.figures.layout import Curve, Plot, lay_out_plot, style_plot
+from fedlocal.report.figures.plots import build_metric_plot, draw_paper_figure
+from fedlocal.report.figures.styles import FigureOptions
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
@@ -32,12 +32,14 @@ def curves():
 
 
 def figure_of(drawn, x, y, panel=None, markers=False, width=7.0):
-    plot = Plot(drawn, x, y, markers, is_loss="loss" in y)
-    return panels.render_figure(plot, FigureOptions([panel] if panel else [], width))
+    plot = Plot(drawn, x, y, markers, is_loss="loss" in y, is_share="accuracy" in y)
+    return drawing.render_figure(
+        lay_out_plot(plot, style_plot(plot, FigureOptions([panel] if panel else []))), width
+    )
 
 
 def draw_panels(drawn, path, x, y):
-    panels.draw_panels(Plot(drawn, x, y), path)
+    drawing.draw_panels(Plot(drawn, x, y), path)
 
 
 def named_lines(figure):
@@ -47,11 +49,14 @@ def named_lines(figure):
     box, page = legend.get_window_extent(), figure.bbox
     assert page.x0 <= box.x0 and box.x1 <= page.x1 and box.y1 < figure.axes[0].bbox.y0
     names = [text.get_text().replace("\n", " ") for text in legend.get_texts()]
-    styles = [(line.get_color(), line.get_linestyle()) for line in legend.get_lines()]
+    styles = [(line.get_color(), str(line._unscaled_dash_pattern)) for line in legend.get_lines()]
     assert len(set(styles)) == len(styles)
     by_style = dict(zip(styles, names, strict=True))
     return [
-        {by_style[line.get_color(), line.get_linestyle()]: line for line in plot.get_lines()}
+        {
+            by_style[line.get_color(), str(line._unscaled_dash_pattern)]: line
+            for line in plot.get_lines()
+        }
         for plot in figure.axes
     ]
 
@@ -234,7 +239,7 @@ def test_a_run_that_missed_its_target_has_no_cost(tmp_path, stop, steps):
 def test_the_caption_names_lines_that_hide_each_other(tmp_path):
     ends = {"local_sgd": 1.0, "vrl_sgd": 1.1, "adacomm": 1.0 + 1e-7}
     drawn = [curve({"strategy": name}, 2.0, end) for name, end in ends.items()]
-    notes = panels.draw_panels(Plot(drawn, "x", "y"), tmp_path / "a.svg", for_paper=True)
+    notes = drawing.draw_panels(Plot(drawn, "x", "y"), tmp_path / "a.svg", for_paper=True)
     assert notes == ["lines that coincide: Local SGD and AdaComm"]
 
 

@@ -67,7 +67,7 @@ def test_a_label_names_choices_and_leaves_out_what_a_run_has_not(tmp_path):
     assert list(members(tmp_path)) == ["default", "graph=ring"]
     summary = tmp_path / "1/summary.json"
     summary.write_text(summary.read_text().replace("strategy.period=5", "strategy=d_pasgd"))
-    assert list(members(tmp_path)) == ["strategy=local_sgd", "strategy=d_pasgd  graph=ring"]
+    assert list(members(tmp_path)) == ["strategy=local_sgd", "strategy=d_pasgd"]
 
 
 def test_a_mean_over_runs_of_different_code_is_said(tmp_path):

@@ -163,9 +163,7 @@ def test_runs_that_stopped_at_their_target_are_compared_under_any_cap(tmp_path):
     (row,) = rows(tmp_path / "comparison.csv")
     assert (row["a"], row["b"], row["pairs"], row["difference"]) == ("b", "a", "2", "-2")
     assert [row["rounds"] for row in rows(tmp_path / "summary.csv")] == ["10", "50", "20", "50"]
-    assert re.search(
-        r"_row0_col\d[^{]*{\s*font-weight: bold", (tmp_path / "report.html").read_text()
-    )
+    assert re.search("<tbody>\n.*font-weight: bold", (tmp_path / "report.html").read_text())
 
 
 @pytest.mark.parametrize(("end", "best"), [(4, [["a"]]), (8, [])])

@@ -14,14 +14,16 @@ from fedlocal.migrations import upgrade
 from fedlocal.migrations.rules import RULES
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
+from fedlocal.report.selection.groups import list_settings
 from fedlocal.report.selection.unfinished import read_all_runs
-from fedlocal.report.tabular.for_paper import build_paper_tables
+from fedlocal.report.tabular.results import build_paper_tables
+from fedlocal.report.tabular.writers import to_markdown
 from fedlocal.runs.record.record import load_record, save_record
 from fedlocal.slots.compress import TopK
 from strategies import vrl_sgd
 from tests.support.released import find_stored
 from tests.support.report.folders import amended, method_folder
-from tests.support.report.html_tables import report
+from tests.support.report.tables import read_bold, read_numbers, read_texts, report
 
 pytestmark = pytest.mark.extended
 
@@ -45,12 +47,12 @@ def test_old_and_new_runs_are_labeled_rivals(tmp_path, new_seed, name):
     found = report(tmp_path)
     assert [group.size for group in found.groups] == [1, 1, 2]
     table = build_paper_tables(found).results
-    assert [*table.texts["superseded_rules"]] == ["drift_rate", "none", "none"]
-    assert [*table.texts["test accuracy"]] == ["0.1 ‖", "0.9 ‖", "0.5"]
-    assert [*table.is_bold["test accuracy"]] == [False, True, False]
-    assert f"nor tuned together (drift_rate: {RULES['drift_rate'].cause})" in table.to_markdown()
-    old, new, _ = found.figure_options.names.relabel_groups(found.groups)
-    assert old.label.endswith("rules = drift_rate") and new.label.endswith("rules = none")
+    assert [*read_texts(table)["superseded_rules"]] == ["drift_rate", "none", "none"]
+    assert [*read_texts(table)["test accuracy"]] == ["0.1 ‖", "0.9 ‖", "0.5"]
+    assert [*read_bold(table)["test accuracy"]] == [False, True, False]
+    assert f"nor tuned together (drift_rate: {RULES['drift_rate'].cause})" in to_markdown(table)
+    old, new, _ = found.names.format_labels(list_settings(found.groups))
+    assert old.endswith("rules = drift_rate") and new.endswith("rules = none")
 
 
 @pytest.mark.parametrize("key", ["lr", "uplink.compressor.ratio"])
@@ -58,7 +60,10 @@ def test_tuning_never_crosses_rules(tmp_path, key):
     add_run(tmp_path, f"vrl_sgd {key}=0.5", 0.2, **OLD)
     add_run(tmp_path, f"vrl_sgd {key}=0.1", 0.9)
     found = report(tmp_path, best=[key], by="test_accuracy")
-    assert [*found.group_table["test_accuracy"]] == [0.2, 0.9]
+    assert [*read_numbers(found, "groups")["test_accuracy"]] == [
+        0.2,
+        0.9,
+    ]
 
 
 @pytest.mark.parametrize(("key", "code", "means"), [("lr", "b", [0.2, 0.9]), ("H", "a", [0.9])])
@@ -67,13 +72,13 @@ def test_tuning_keeps_an_earlier_schedule_apart(tmp_path, key, code, means):
     config = {key: 2, "rate": {"by_steps": True}}
     add_run(tmp_path, f"post_local_sgd {key}=2", 0.9, code_sha256=code, config=config)
     found = report(tmp_path, best=[key], by="test_accuracy")
-    assert [*found.group_table["test_accuracy"]] == means
+    assert [*read_numbers(found, "groups")["test_accuracy"]] == means
 
 
 def test_an_ordinary_sweep_does_not_mention_the_rules(tmp_path):
     add_run(tmp_path, "fedavg")
     add_run(tmp_path, "vrl_sgd", **OLD)
-    assert "superseded" not in build_paper_tables(report(tmp_path)).results.to_markdown()
+    assert "superseded" not in to_markdown(build_paper_tables(report(tmp_path)).results)
 
 
 @pytest.mark.parametrize("method", ["vrl_sgd", "scaffold"])

@@ -5,10 +5,11 @@ from itertools import product
 
 import pytest
 
-from fedlocal.report.tabular.for_paper import build_paper_tables
-from fedlocal.report.tabular.grouped_headers import split_wide_table
+from fedlocal.report.tabular.results import build_paper_tables
+from fedlocal.report.tabular.table import Cell, Column, Table
+from fedlocal.report.tabular.writers import to_latex
 from tests.support.report.folders import method_folder
-from tests.support.report.html_tables import report
+from tests.support.report.tables import report
 
 
 @pytest.fixture(scope="module")
@@ -19,7 +20,7 @@ def latex(tmp_path_factory):
         settings = f"K={clients} H={period} partition.alpha={alpha} seed={seed}".split()
         method_folder(folder, method, *settings, accuracies=(number / 100,))
     tables = build_paper_tables(report(folder), pivot_keys=["K", "H", "partition.alpha"])
-    return tables.results.to_latex()
+    return to_latex(tables.results)
 
 
 @pytest.mark.extended
@@ -53,4 +54,7 @@ def test_three_keys_across_fit_a_page(latex, tmp_path):
     ],
 )
 def test_a_table_is_divided_between_its_largest_groups_that_fit(width, parts):
-    assert split_wide_table([(), *product("ab", "xy")], [width] * 5) == parts
+    paths = [(), *product("ab", "xy")]
+    first, *others = (Column("", [Cell(str(at) * width)], path) for at, path in enumerate(paths))
+    rows = re.findall("^0.*", to_latex(Table([first], others)), re.M)
+    assert [[int(cell[0]) for cell in row.split(" & ")] for row in rows] == parts

@@ -7,11 +7,12 @@ from itertools import product
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.report.printing import DEFAULT_NAMES, read_strategy_display_names
-from fedlocal.report.tabular.paper_table import build_setting_columns
+from fedlocal.report.names import DEFAULT_NAMES, read_strategy_display_names
+from fedlocal.report.tabular.columns import build_setting_columns
 from tests.support.paths import ROOT
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, cells, method_folder, run_folder
+from tests.support.report.tables import read_bold, read_texts
 from tests.support.strategies_in_conf import FILES
 
 pytestmark = pytest.mark.usefixtures("no_drawing")
@@ -97,8 +98,10 @@ def test_moments_alone_give_daggers_by_welchs_interval():
     values = [(0.9044, 0.0073), (0.8986, 0.0035), (0.8963, 0.0112), (0.88, 0.01)]
     for seeds, tied in ((1, []), (3, [1, 2]), (99, [])):
         table = build_table_from_means(rows, {"test_accuracy": [(*one, seeds) for one in values]})
-        assert table.is_bold["test accuracy"].tolist() == [True, False, False, False]
-        assert [at for at, text in enumerate(table.texts["test accuracy"]) if "†" in text] == tied
+        assert read_bold(table)["test accuracy"].tolist() == [True, False, False, False]
+        assert [
+            at for at, text in enumerate(read_texts(table)["test accuracy"]) if "†" in text
+        ] == tied
 
 
 @pytest.mark.extended
@@ -162,16 +165,16 @@ def test_another_file_or_metric_is_refused(sweep, file, column, words, capsys):
 )
 def test_the_best_value_depends_on_the_metric(metric, best):
     table = build_table_from_means([{"H": "1"}, {"H": "2"}], {metric: [(1.0, 0.1), (2.0, 0.1)]})
-    assert table.is_bold.iloc[:, 1].tolist() == [row == best for row in (0, 1)]
+    assert read_bold(table).iloc[:, 1].tolist() == [row == best for row in (0, 1)]
 
 
 def test_a_value_that_is_missing_is_never_the_best():
     table = build_table_from_means(
         [{"H": "1"}, {"H": "2"}], {"train_loss": [(float("nan"), 0.0), (2.0, 0.1)]}
     )
-    assert table.texts["train loss"].tolist() == ["-", "2.0 ± 0.1"]
+    assert read_texts(table)["train loss"].tolist() == ["-", "2.0 ± 0.1"]
     # A single value has none to be better than.
-    assert not table.is_bold["train loss"].any()
+    assert not read_bold(table)["train loss"].any()
 
 
 def test_a_run_that_the_guard_ended_has_no_result_and_no_best_cost(tmp_path):
@@ -195,7 +198,7 @@ def test_a_variant_of_fedopt_has_its_own_name():
         {"strategy": s, "strategy.optimiser": o} for s, o in (("fedavg", ""), ("fedopt", "yogi"))
     ]
     (column,) = build_setting_columns(rows, [*rows[0]], DEFAULT_NAMES)
-    assert column.texts == ["FedAvg", "FedYogi"]
+    assert [*map(str, column.cells)] == ["FedAvg", "FedYogi"]
 
 
 def test_a_key_that_varies_through_a_file_can_give_the_columns(tmp_path):

@@ -5,24 +5,31 @@ import pandas as pd
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.report.figures.heat_maps import choose_default_heat_map_metric
+from fedlocal.report.figures.heat_maps import choose_heat_map_metric
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.show import print_metrics_table, show_rounds
-from fedlocal.report.tabular.tables import (
+from fedlocal.report.tabular.csv_files import (
     compute_column_statistics,
-    format_table,
-    tabulate_groups,
     tabulate_runs,
-    to_latex,
-    to_markdown,
 )
+from fedlocal.report.tabular.results import build_group_table
+from fedlocal.report.tabular.table import Column, Table
+from fedlocal.report.tabular.writers import to_latex, to_markdown
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
+from tests.support.report.tables import read_texts
+
+
+def tabulate(columns):
+    return Table([], [Column.from_texts(*one) for one in columns.items()])
 
 
 def read_groups(folder):
-    return format_table(tabulate_groups(group_runs(read_runs([folder])))).to_dict("records")
+    return read_texts(
+        build_group_table(build_report(read_runs([folder]), ReportOptions()))
+    ).to_dict("records")
 
 
 @pytest.mark.extended
@@ -41,7 +48,7 @@ def test_groups_have_means_deviations_and_their_seeds(tmp_path):
     read = (tmp_path / "out/groups.md").read_text()
     assert " 0.85 ± 0.07 |" in read and "std" not in read
     # Bytes are the same with every seed, and are whole numbers.
-    assert " 4000 |" in read
+    assert "kB up" in read and " 4 |" in read
     assert [two[key] for key in ("uplink_bytes", "uplink_bytes_std")] == ["4000", "0"]
     with (tmp_path / "out/summary.csv").open(newline="") as file:
         assert [row["run"] for row in csv.DictReader(file)] == ["one", "two/0", "two/1"]
@@ -52,7 +59,7 @@ def test_a_seed_that_diverged_leaves_no_mean(tmp_path):
     run_folder(tmp_path / "0", accuracies=(0.1, float("nan")))
     run_folder(tmp_path / "1", "seed=1")
     (row,) = read_groups(tmp_path)
-    assert row["test_accuracy"] == "diverged" and row["round"] == "2.5 ± 0.7"
+    assert row["test accuracy"] == "diverged" and row["last round"] == "2.5 ± 0.7 ¶"
     report([str(tmp_path), "--out", str(tmp_path / "out")])
     with (tmp_path / "out/groups.csv").open(newline="") as file:
         (row,) = csv.DictReader(file)
@@ -85,7 +92,7 @@ def test_a_mean_over_a_missing_value_is_missing():
 def test_a_setting_whose_name_ends_as_a_deviation_stays(tmp_path):
     for number, std in enumerate((0.1, 0.2)):
         run_folder(tmp_path / str(number), f"model.init_std={std}")
-    assert [row["model.init_std"] for row in read_groups(tmp_path)] == ["0.1", "0.2"]
+    assert [row["init_std"] for row in read_groups(tmp_path)] == ["0.1", "0.2"]
 
 
 def test_the_clients_loss_stands_where_nobody_could_evaluate_a_model(tmp_path, capsys):
@@ -95,10 +102,10 @@ def test_the_clients_loss_stands_where_nobody_could_evaluate_a_model(tmp_path, c
             columns={"local_loss": (1.0, 0.5)},
         )  # fmt: skip
     runs = read_runs([tmp_path])
-    assert tabulate_runs(runs)["local_loss"].tolist() == [0.5, 0.5]
+    assert [row["local_loss"] for row in tabulate_runs(runs)] == [0.5, 0.5]
     (row,) = read_groups(tmp_path)
-    assert row["local_loss"] == "0.5" and "train_loss" not in row
-    assert choose_default_heat_map_metric(group_runs(runs)) == "local_loss"
+    assert row["clients' loss during local training"] == "0.5" and "train loss" not in row
+    assert choose_heat_map_metric(group_runs(runs)) == "local_loss"
     show_rounds(runs[0].history)
     head, first, last = capsys.readouterr().out.splitlines()
     assert "local loss" in head and "train loss" not in head
@@ -106,8 +113,8 @@ def test_the_clients_loss_stands_where_nobody_could_evaluate_a_model(tmp_path, c
     # One run with an evaluation, and the table is that of evaluations.
     run_folder(tmp_path / "here", "K=3")
     runs = read_runs([tmp_path])
-    assert "local_loss" not in tabulate_runs(runs)
-    assert choose_default_heat_map_metric(group_runs(runs)) == "test_accuracy"
+    assert "local_loss" not in tabulate_runs(runs)[0]
+    assert choose_heat_map_metric(group_runs(runs)) == "test_accuracy"
 
 
 def test_a_narrow_terminal_shows_all_columns_in_several_tables(tmp_path, monkeypatch, capsys):
@@ -137,7 +144,7 @@ def test_latex_has_booktabs_rules():
         {"hidden": "[4]", "a_b": "50%", "n": "2", "loss": "0.1"},
         {"hidden": "*", "a_b": "", "n": "10", "loss": ""},
     ]
-    lines = to_latex(pd.DataFrame(table)).splitlines()
+    lines = to_latex(tabulate(pd.DataFrame(table))).splitlines()
     assert lines[1:4] == [
         r"\begin{tabular}{llrr}",
         r"\toprule",
@@ -150,12 +157,12 @@ def test_latex_has_booktabs_rules():
 
 
 def test_latex_sets_a_deviation_with_its_sign():
-    text = to_latex(pd.DataFrame({"loss": ["0.5 ± 0.1", "nan ± nan", ""]}))
+    text = to_latex(tabulate({"loss": ["0.5 ± 0.1", "nan ± nan", ""]}))
     assert r"0.5 $\pm$ 0.1 \\" in text and r"\begin{tabular}{r}" in text
 
 
 def test_markdown_aligns_numbers_and_escapes_its_rule():
-    table = pd.DataFrame({"note": ["a|b", "c"], "loss": ["0.5 ± 0.1", ""]})
+    table = tabulate({"note": ["a|b", "c"], "loss": ["0.5 ± 0.1", ""]})
     assert to_markdown(table).splitlines() == [
         "| note   |      loss |",
         "|:-------|----------:|",

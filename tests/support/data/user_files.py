@@ -15,10 +15,10 @@ from fedlocal import data
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.report.command import main
-from fedlocal.report.figures.graphs import rebuild_communication_graphs
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.webpage.partition_summary import summarize_partitions
+from fedlocal.report.webpage.graphs import build_graph_charts
+from fedlocal.report.webpage.partitions import build_partition_charts
 from fedlocal.slots.mixing import as_graph, check_graph
 from partitions import Partition
 from tests.support.report.folders import run_folder
@@ -107,8 +107,8 @@ def evaluate(folder: Path) -> None:
     """Read all that a report reads, and draw nothing."""
     runs = read_runs([folder / "run"])
     report = build_report(runs, ReportOptions())
-    summarize_partitions(runs)
-    rebuild_communication_graphs(report.groups)
+    build_partition_charts(runs, [])
+    build_graph_charts(report.groups, [group.label for group in report.groups])
 
 
 def mix(name: str, folder: Path) -> None:

@@ -10,9 +10,8 @@ def skip_drawing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave the PNG files empty; drawing them takes most of a small report's time."""
     monkeypatch.setattr(run_files, "draw_training_curves", lambda groups, path, *_: path.touch())
     monkeypatch.setattr(write, "draw_training_curves", lambda groups, path, *_: path.touch())
-    monkeypatch.setattr(write, "draw_heat_maps", lambda maps, name, path, *_: path.touch())
-    monkeypatch.setattr(write, "draw_client_metric_cdf", lambda groups, path, *_: path.touch())
-    monkeypatch.setattr(write, "save_png", lambda figure, path: path.touch())
+    monkeypatch.setattr(write, "draw_heat_maps", lambda maps, path: path.touch())
+    monkeypatch.setattr(write, "draw_plot", lambda plot, path, options: path.touch())
 
 
 @pytest.fixture

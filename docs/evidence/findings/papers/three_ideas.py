@@ -9,9 +9,11 @@ from measures import measure_megabytes
 from seed_values import read_sample
 
 from fedlocal.report.analysis.series import Series
-from fedlocal.report.figures.lines import FigureOptions
-from fedlocal.report.figures.panels import Curve, Plot, draw_panels
-from fedlocal.report.printing import get_metric_label
+from fedlocal.report.figures.drawing import draw_panels
+from fedlocal.report.figures.layout import Curve, Plot
+from fedlocal.report.figures.styles import FigureOptions
+from fedlocal.report.names import get_metric_label
+from fedlocal.report.tabular.writers import to_markdown
 
 COMBINED = "Two-bit VRL-SGD"
 HARDEST = select(K=8, H=20, partition__alpha=0.1)
@@ -58,7 +60,7 @@ def tabulate_grid(ends: pd.DataFrame) -> str:
         for (period, alpha), part in parts:
             heading = f"{get_metric_label(metric)}, H = {period}, alpha = {alpha}"
             columns[heading] = [read_sample(row) for _, row in rows.merge(part).iterrows()]
-        tables.append(build_table_from_means(rows.to_dict("records"), columns).to_markdown())
+        tables.append(to_markdown(build_table_from_means(rows.to_dict("records"), columns)))
     return "\n".join(tables)
 
 

@@ -1,0 +1,175 @@
+"""The values in result tables: a group's final metric, or its cost to reach a target."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from math import isnan, nan
+from typing import NamedTuple
+
+import numpy as np
+
+from fedlocal.report.analysis.comparable import (
+    are_tested_on_held_out_clients,
+    choose_accuracy_metric,
+    is_main_error,
+)
+from fedlocal.report.analysis.goals import TARGET_COSTS, Target, has_ended_far_from_budget
+from fedlocal.report.analysis.predictions import (
+    SCORES,
+    compute_prediction_metric,
+    list_prediction_metrics,
+)
+from fedlocal.report.analysis.series import NON_METRIC_COLUMNS, get_last_value, list_final_values
+from fedlocal.report.analysis.uncertainty import MetricSample
+from fedlocal.report.runs import FinishedRun, add_to_summary, read_cost_budget
+from fedlocal.report.selection.groups import Caveat, Group, list_runs
+from fedlocal.rounds.directions import DIRECTIONS_KEY, infer_higher_is_better
+from fedlocal.utils.checks import did_you_mean
+
+# Papers on fairness report these; the variance is the square of the deviation.
+CLIENT_ACCURACY_METRICS = [f"client_accuracy_{x}" for x in ("mean", "std", "worst10", "best10")]
+
+
+class Measure(NamedTuple):
+    """What a column shows: a final value, or with a target one of the `TARGET_COSTS`."""
+
+    name: str
+    target: Target | None = None
+
+
+@dataclass(frozen=True)
+class Results:
+    """The groups of a table, with the measures that they offer."""
+
+    groups: list[Group]
+
+    @cached_property
+    def final_values(self) -> list[str]:
+        """The names of the metrics and costs that the runs have stored."""
+        return list_final_values(self.groups)
+
+    @cached_property
+    def prediction_metrics(self) -> list[str]:
+        """The names of the further metrics that the stored predictions give."""
+        return [key for key in list_prediction_metrics(self.groups) if key not in self.final_values]
+
+    @property
+    def default_metrics(self) -> list[str]:
+        """The default columns for model quality: the accuracies, or else a loss and errors."""
+        is_held_out = are_tested_on_held_out_clients(list_runs(self.groups))
+        of_clients = [] if is_held_out else CLIENT_ACCURACY_METRICS
+        accuracies = [choose_accuracy_metric(self.groups), *of_clients]
+        losses = [key for key in ("train_loss", "local_loss") if key in self.final_values]
+        errors = [key for key in self.final_values if is_main_error(key)]
+        errors = [key for key in errors if key.startswith("test_") or not is_held_out]
+        found = [key for key in dict.fromkeys(accuracies) if key in self.final_values]
+        return found or [*losses[:1], *errors]
+
+    def list_measures(self, target: Target | None) -> dict[str, Measure]:
+        """Return all measures by their names. A logged metric hides a cost of the same name."""
+        finals = {name: Measure(name) for name in (*self.final_values, *self.prediction_metrics)}
+        costs = [name for name in TARGET_COSTS if target and name not in finals]
+        return finals | {name: Measure(name, target) for name in costs}
+
+    def summarize(self, measure: Measure) -> list[MetricSample]:
+        """Return each group's statistics of a measure."""
+        name, target = measure
+        if target is not None:
+            return [summarize_cost(group, target, name) for group in self.groups]
+        is_predicted = name in SCORES and name in self.prediction_metrics
+        read = compute_prediction_metric if is_predicted else get_last_value
+        samples = list[MetricSample]()
+        for group in self.groups:
+            sample = summarize_values(group, [read(run, name) for run in group.runs])
+            if name in NON_METRIC_COLUMNS:
+                # These costs say nothing on how good the chosen value is.
+                of_choice = {Caveat.GRID_EDGE, Caveat.TUNING_DIVERGED}
+                sample = sample._replace(caveats=sample.caveats - of_choice)
+            budget = read_cost_budget(group.runs[0])
+            # The column of a budget shows only how far the last round has passed it.
+            if (budget and budget.column == name) or any(
+                map(has_ended_far_from_budget, group.runs)
+            ):
+                sample = sample._replace(is_rankable=False)
+            samples.append(sample)
+        return samples
+
+
+def summarize_cost(group: Group, target: Target, cost: str) -> MetricSample:
+    """Summarize a group's cost to a target; if a run misses it, count those that reach it.
+
+    Averaging only the runs that reach the target would favor a method that often misses it.
+    """
+    costs = [nan if one is None else one for one in target.list_costs(group.runs, cost)]
+    hits = target.count_hits(group)
+    text = "" if hits in (None, group.size) else f"{hits} of {group.size}"
+    return summarize_values(group, costs)._replace(text=text)
+
+
+def summarize_values(group: Group, values: Sequence[float]) -> MetricSample:
+    """Return the statistics of a value for each run of a group."""
+    with np.errstate(invalid="ignore"):
+        # Rounding hides the effect of the order of summation, so that equal means tie.
+        mean = float(f"{np.mean(values):.15g}")
+        deviation = float(np.std(values, ddof=1)) if group.size > 1 else 0.0
+    test_train_ratio = 0.0
+    if len({run.repeat.fold for run in group.runs}) > 1 and group.is_finished:
+        folds = [run.summary["cross_validation"] for run in group.runs]
+        test_train_ratio = sum(one["test"] for one in folds) / sum(one["train"] for one in folds)
+    return MetricSample(
+        mean,
+        deviation,
+        group.size,
+        {run.repeat: value for run, value in zip(group.runs, values, strict=True)},
+        test_train_ratio,
+        text="diverged" if group.diverged and isnan(mean) else "",
+        is_rankable=group.is_finished and not group.diverged,
+        caveats=group.collect_caveats(),
+    )
+
+
+def get_metric_direction(metric: str, groups: Sequence[Group] = ()) -> int:
+    """Return 1 if larger values are better, -1 if smaller ones are, and 0 if that is unknown.
+
+    A direction stored in the runs of `groups` takes precedence over the metric's name. None is
+    inferred for a standard deviation over clients, which is smallest if all clients are equally
+    bad, or for the measured network traffic, which depends on the runtime and on restarts.
+    """
+    runs = list_runs(groups)
+    stored = (run.summary.get(DIRECTIONS_KEY, {}) for run in runs)
+    declared = {each.get(metric.removeprefix("best_")) for each in stored} - {None}
+    is_count = metric in ("exchanged_bytes", "exchanged_from_round") and not any(
+        metric in row for run in runs for row in run.history
+    )
+    if not declared and not is_count and not metric.endswith("_std"):
+        declared = {infer_higher_is_better(metric)}
+    return (True in declared) - (False in declared)
+
+
+def set_metric_directions(
+    runs: list[FinishedRun], maximize: Sequence[str], minimize: Sequence[str]
+) -> list[FinishedRun]:
+    """Return the runs with the directions of `--maximize` and `--minimize` in their summaries.
+
+    Raises:
+        ValueError: No run has such a metric, or both options name it.
+    """
+    known = {key for run in runs for key in run.summary}
+    for metric in (*maximize, *minimize):
+        if metric not in known:
+            raise ValueError(f"no run has the metric {metric}{did_you_mean(metric, known)}")
+        if metric in maximize and metric in minimize:
+            raise ValueError(f"--maximize and --minimize both name {metric}; give one of them")
+    given = {metric.removeprefix("best_"): metric in maximize for metric in (*maximize, *minimize)}
+    return [
+        add_to_summary(run, {DIRECTIONS_KEY: run.summary.get(DIRECTIONS_KEY, {}) | given})
+        for run in runs
+    ]
+
+
+def explain_unknown_direction(metric: str) -> str:
+    """Return a message that asks the user whether a metric is to be maximized or minimized."""
+    return (
+        f"{metric} is not ranked, since its name does not say whether larger values are better;"
+        f" give --maximize {metric} or --minimize {metric}"
+    )

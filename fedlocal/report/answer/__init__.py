@@ -1,1 +1,0 @@
-"""The answer of a sweep with a target: which configuration reaches it soonest."""

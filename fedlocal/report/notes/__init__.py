@@ -1,0 +1,1 @@
+"""The notes of a report, on what makes its runs hard to compare."""
