@@ -26,7 +26,7 @@ from fedlocal.config.overrides import (
 )
 from fedlocal.config.search import GRID_SAMPLER, GRID_SWEEPER, is_search
 from fedlocal.jobs.stored_settings import StoredRun
-from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.report.show import show_lines
 
 # Maximum number of runs that a message lists.
 MAX_LISTED_RUNS = 5
@@ -86,18 +86,13 @@ def run_grid_sweep(sweep: Sweep, launcher: Launcher) -> None:
         # It imports pandas.
         from fedlocal.cli.tuning import run_tuned_sweep
 
-        _print_lines(notes)
+        show_lines(notes)
         return run_tuned_sweep(sweep, launcher, jobs, tuned_keys)
     plan = assign_job_folders(jobs, sweep)
     with_all = f", all with {' '.join(one.lstrip('+') for one in shared)}" * bool(shared)
     title = [f"{plan.size} jobs{with_all}"] * (plan.size > 1)
-    _print_lines([*title, *plan.lines, *_describe_other_runs(plan.others, shared), *notes])
+    show_lines([*title, *plan.lines, *_describe_other_runs(plan.others, shared), *notes])
     launch_plan(sweep, launcher, plan, [*jobs, *(run.origin.overrides for run in plan.others)])
-
-
-def _print_lines(lines: Sequence[str]) -> None:
-    for line in lines:
-        print(escape_control_characters(line), flush=True)
 
 
 def _describe_other_runs(others: Sequence[StoredRun], shared: Collection[str]) -> list[str]:

@@ -7,7 +7,7 @@ from hydra.plugins.launcher import Launcher
 from fedlocal.cli.failures import print_notice, read_failed_jobs
 from fedlocal.cli.launch import launch_plan
 from fedlocal.cli.sweep import Overrides, Sweep
-from fedlocal.cli.sweep_jobs import Plan, assign_job_folders
+from fedlocal.cli.sweep_jobs import assign_job_folders
 from fedlocal.cli.tuning_jobs import Candidate, GridCell, list_cells
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.key_roles import MATCHED_JOBS
@@ -26,8 +26,8 @@ from fedlocal.report.choices import (
 )
 from fedlocal.report.runs import read_run
 from fedlocal.report.selection.groups import Group
+from fedlocal.report.show import show_lines
 from fedlocal.rounds.cost_budget import COST_FIELDS
-from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 
@@ -54,7 +54,7 @@ def run_tuned_sweep(
     if trials:
         plan = assign_job_folders(trials, sweep)
         _check_targets_are_kept(sweep, cells, plan.folders)
-        _announce(f"Tuning {' and '.join(keys)}: {format_count(plan.size, 'job')}", plan)
+        show_lines([f"Tuning {' and '.join(keys)}: {format_count(plan.size, 'job')}", *plan.lines])
         launch_plan(sweep, launcher, plan, grid)
         folders = plan.folders
 
@@ -76,7 +76,7 @@ def run_tuned_sweep(
         for (cell, choice), own in zip(decided, chosen, strict=True)
     ]
     save_tuning_record(sweep.folder, TuningRecord([*keys], _merge_cells(earlier, tuned)))
-    _announce(f"Final runs: {format_count(plan.size, 'job')}", plan)
+    show_lines([f"Final runs: {format_count(plan.size, 'job')}", *plan.lines])
     launch_plan(sweep, launcher, plan, grid)
 
 
@@ -103,11 +103,6 @@ def _check_targets_are_kept(sweep: Sweep, cells: Sequence[GridCell], folders: _F
                     f"{folder} has been tuned with goal.target={stored}; another target needs other"
                     " tuning runs, so give the command with another hydra.sweep.dir"
                 )
-
-
-def _announce(title: str, plan: Plan) -> None:
-    for line in (title, *plan.lines):
-        print(escape_control_characters(line), flush=True)
 
 
 def _choose(

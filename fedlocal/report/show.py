@@ -65,7 +65,7 @@ MAX_UNWRAPPED_CHARS = 20
 def show_lines(lines: Iterable[str]) -> None:
     """Print lines without their control characters."""
     for line in lines:
-        print(escape_control_characters(line))
+        print(escape_control_characters(line), flush=True)
 
 
 def show_table(table: Table, repeats_all_settings: bool = True) -> None:
