@@ -3,7 +3,6 @@
 import argparse
 import re
 import sys
-from collections.abc import Callable
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -17,54 +16,15 @@ from fedlocal.utils.plurals import format_count
 from fedlocal.utils.spelling import ALIAS_PATTERN, match_spelling
 from fedlocal.utils.units import parse_bandwidth, parse_seconds
 
-# Option, key of the clock, parser, help.
-CLOCK_OPTIONS: tuple[tuple[str, str, Callable[[str], Any], str], ...] = (
-    (
-        "--clock",
-        "path",
-        str,
-        "file of fedlocal-clock, which replaces the runs' clock and predicts their real time; of"
-        " the other options, only --bandwidth applies, to the link that all processes share",
-    ),
-    (
-        "--latency",
-        "latency_seconds",
-        parse_seconds,
-        "one-way latency, for example 50ms; the units are us, ms and s",
-    ),
-    (
-        "--bandwidth",
-        "bandwidth_bytes",
-        parse_bandwidth,
-        "bandwidth of a client's link in each direction: 100Mbit is 100 million bits per second,"
-        " and 12.5MB is the same in bytes; the units are bit, kbit, Mbit, Gbit, B, kB, MB and GB,"
-        " all decimal",
-    ),
-    (
-        "--seconds-per-step",
-        "seconds_per_step",
-        parse_seconds,
-        "mean duration of a local step, for example 10ms; the units are us, ms and s",
-    ),
-    (
-        "--seconds-per-example",
-        "seconds_per_example",
-        parse_seconds,
-        "time added to a local step for each example in its batch, for example 50us",
-    ),
-    (
-        "--region-latency",
-        "region_latency_seconds",
-        parse_seconds,
-        "latency between a region and the global server",
-    ),
-    (
-        "--region-bandwidth",
-        "region_bandwidth_bytes",
-        parse_bandwidth,
-        "bandwidth of a region's link to the global server",
-    ),
-)
+# The key of the clock that each option replaces, and the option's help.
+CLOCK_OPTIONS = {
+    "latency": ("latency_seconds", "one-way latency, for example 50ms"),
+    "bandwidth": ("bandwidth_bytes", "of a client's link in each direction, for example 100Mbit"),
+    "seconds_per_step": ("seconds_per_step", "mean duration of a local step"),
+    "seconds_per_example": ("seconds_per_example", "added to a step for each example in its batch"),
+    "region_latency": ("region_latency_seconds", "between a region and the global server"),
+    "region_bandwidth": ("region_bandwidth_bytes", "of a region's link to the global server"),
+}
 FIGURE_WIDTHS = {"column": 3.3, "page": 7.0}
 _NAME = re.compile(r"[\w.]+")
 
@@ -92,15 +52,14 @@ def main(arguments: list[str] | None = None) -> None:
     from fedlocal.report.selection.unfinished import read_all_runs
     from fedlocal.report.show import show_lines, show_published_comparisons, show_table
     from fedlocal.report.tabular.results import build_paper_tables
-    from fedlocal.report.tabular.writers import write_table
+    from fedlocal.report.tabular.table import write_table
     from fedlocal.report.write import list_outdated_comparison_notes, write_report
 
     try:
-        clock = {
-            key: parse(text)
-            for option, key, parse, _ in CLOCK_OPTIONS
-            if (text := getattr(options, option.strip("-").replace("-", "_"))) is not None
-        }
+        clock: dict[str, Any] = {} if options.clock is None else {"path": options.clock}
+        for option, (key, _) in CLOCK_OPTIONS.items():
+            if (text := getattr(options, option)) is not None:
+                clock[key] = parse_bandwidth(text) if "bandwidth" in key else parse_seconds(text)
         if options.html:
             from fedlocal.report.webpage.page import check_plotly_installed
 
@@ -318,10 +277,17 @@ def _build_parser() -> argparse.ArgumentParser:
     clock = parser.add_argument_group(
         "another clock",
         "Recompute the simulated seconds with these clock settings; the other settings of each"
-        " run's clock are unchanged. Comma-separated values are assigned to the clients in turn.",
+        " run's clock are unchanged. Comma-separated values are assigned to the clients in turn."
+        " Times are in us, ms or s, and bandwidths in bit, kbit, Mbit, Gbit, B, kB, MB or GB per"
+        " second, all decimal.",
     )
-    for option, key, _, help_text in CLOCK_OPTIONS:
-        clock.add_argument(option, metavar="FILE" if key == "path" else "VALUE", help=help_text)
+    clock.add_argument(
+        "--clock", metavar="FILE",
+        help="file of fedlocal-clock, which replaces the runs' clock and predicts their real time;"
+        " of the other options, only --bandwidth applies, to the link that all processes share",
+    )  # fmt: skip
+    for option, (_, help_text) in CLOCK_OPTIONS.items():
+        clock.add_argument(f"--{option.replace('_', '-')}", metavar="VALUE", help=help_text)
     return parser
 
 

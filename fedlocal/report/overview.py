@@ -76,7 +76,7 @@ def show_report(report: Report, folder: Path) -> None:
         show_table(build_chosen_table(report))
     show_lines([f"{format_count(len(runs), 'run')} -> {folder}"])
     if shows_runs:
-        show_lines(note_implied_keys(report.groups, report.implied_keys))
+        show_lines(note_implied_keys(report.groups, report.implied_keys, names))
         show_lines(report.run_table_notes)
 
 

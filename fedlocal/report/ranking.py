@@ -161,7 +161,10 @@ def _tabulate_ranking(report: Report, ranking: Ranking) -> Table:
     if table.has_bold_cells:
         notes.append(f"Bold: the fastest{' of each condition' * (len(blocks) > 1)}.")
     notes += table.explain_marks() + describe_downloads(report.runs) * has_times
-    notes += [*describe_tuning(report), *note_implied_keys(report.groups, report.implied_keys)]
+    notes += [
+        *describe_tuning(report),
+        *note_implied_keys(report.groups, report.implied_keys, names),
+    ]
     return replace(table, notes=notes)
 
 

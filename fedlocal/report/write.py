@@ -36,8 +36,7 @@ from fedlocal.report.tabular.results import (
     build_group_table,
     build_run_table,
 )
-from fedlocal.report.tabular.table import Table
-from fedlocal.report.tabular.writers import to_markdown, write_table
+from fedlocal.report.tabular.table import Table, to_markdown, write_table
 from fedlocal.utils.checksums import digest_json
 from fedlocal.utils.escaping import escape_markdown
 from fedlocal.utils.reading import read_modification_time

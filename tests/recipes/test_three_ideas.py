@@ -3,7 +3,7 @@
 import pytest
 
 from fedlocal.report.tabular.results import build_paper_tables
-from fedlocal.report.tabular.writers import to_markdown
+from fedlocal.report.tabular.table import to_markdown
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.tables import read_texts, report
 

@@ -38,7 +38,7 @@ from verdicts import describe_criterion, format_value
 from fedlocal.report.analysis.series import COSTS
 from fedlocal.report.names import get_metric_label
 from fedlocal.report.tabular.results import UNRANKED_COLUMNS
-from fedlocal.report.tabular.writers import to_markdown
+from fedlocal.report.tabular.table import to_markdown
 
 # The marker names the experiment, unless the page has the same name.
 PART = re.compile(r"(<!-- results (?:(\w+) )?-->\n).*?(?=<!-- end -->)", re.DOTALL)

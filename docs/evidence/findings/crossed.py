@@ -7,7 +7,7 @@ import pandas as pd
 from means_table import build_table_from_means
 
 from fedlocal.report.names import get_metric_label
-from fedlocal.report.tabular.writers import to_markdown
+from fedlocal.report.tabular.table import to_markdown
 
 
 def crossed_table(ends: pd.DataFrame, rows: list[str], columns: list[str], metric: str) -> str:

@@ -51,6 +51,11 @@ class RunTiming(NamedTuple):
     loads: list[RoundLoad]
     seconds: float
 
+    @property
+    def steps(self) -> float:
+        """Mean number of local steps per round in the busiest process."""
+        return fmean(load.steps for load in self.loads)
+
 
 def read_run_timing(run: FinishedRun) -> RunTiming:
     """Extract a finished run's mean wall time per round and its workload, to fit a timing model.
@@ -125,7 +130,7 @@ def fit_clock(runs: list[RunTiming]) -> FittedClock:
     if missing := [*_suggest_missing_runs(design, compressors, runs)]:
         raise ValueError(f"these runs cannot determine the clock; add {'; and '.join(missing)}")
     measured = np.array([run.seconds for run in runs])
-    longest_run = max(runs, key=_average_busiest_process_steps)
+    longest_run = max(runs, key=lambda run: run.steps)
 
     def compute_errors(scaled_terms: FloatArray) -> FloatArray:
         clock = _build_fitted_clock(longest_run, compressors, scaled_terms / scales)
@@ -164,18 +169,13 @@ def _check_same_setup(runs: list[RunTiming]) -> None:
                 )
 
 
-def _average_busiest_process_steps(run: RunTiming) -> float:
-    """Return the mean number of local steps per round in a run's busiest process."""
-    return fmean(load.steps for load in run.loads)
-
-
 def _build_timing_features(run: RunTiming, compressors: list[str]) -> list[float]:
     """Return the means per round of: each compressor's messages, exchanges, bytes and steps."""
     return [
         *(fmean(load.encodings[kind] for load in run.loads) for kind in compressors),
         fmean(load.exchanges for load in run.loads),
         fmean(load.early_bytes + load.late_bytes for load in run.loads),
-        _average_busiest_process_steps(run),
+        run.steps,
     ]
 
 
@@ -206,10 +206,7 @@ def _suggest_missing_runs(
     A coefficient is undetermined if its column of `design_matrix`, [runs, terms], is nearly a
     linear combination of the earlier columns.
     """
-    period = max(
-        _average_busiest_process_steps(run) / ceil(run.workload.clients / run.processes)
-        for run in runs
-    )
+    period = max(run.steps / ceil(run.workload.clients / run.processes) for run in runs)
     # Averaged momentum doubles the bytes in every runtime, and needs no compressor.
     has_doubled = any(run.workload.report_bytes >= run.workload.upload_range[1] / 3 for run in runs)
     momentum = "" if has_doubled else " strategy.momentum=0.5 strategy.buffers=average"
@@ -222,10 +219,8 @@ def _suggest_missing_runs(
     determined: list[int] = []
     for index, remedy in enumerate(remedies):
         earlier = design_matrix[:, determined]
-        residual = (
-            design_matrix[:, index]
-            - earlier @ np.linalg.lstsq(earlier, design_matrix[:, index], None)[0]
-        )
+        column = design_matrix[:, index]
+        residual = column - earlier @ np.linalg.lstsq(earlier, column, None)[0]
         if np.abs(residual).max() < MIN_VARIATION:
             yield f"a run with {remedy}"
         else:

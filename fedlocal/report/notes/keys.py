@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.analysis.series import is_evaluation_metric
 from fedlocal.report.names import DisplayNames
+from fedlocal.report.notes.protocols import format_values_with_methods
 from fedlocal.report.runs import FinishedRun, is_unfinished, read_hydra_yaml
 from fedlocal.report.selection.columns import list_stated_keys
 from fedlocal.report.selection.groups import Group
@@ -41,11 +42,20 @@ def note_repeated_groups(groups: Sequence[Group], names: DisplayNames) -> list[s
     return [*notes]
 
 
-def note_implied_keys(groups: Sequence[Group], keys: Iterable[str]) -> Iterator[str]:
-    """Yield a note with the values of the keys that get no column."""
-    values = {key: dict.fromkeys(group.all_settings[key] for group in groups) for key in keys}
-    if parts := [f"{key}={abridge_list([*filter(None, some)])}" for key, some in values.items()]:
-        yield f"These follow from the other settings; --columns shows them: {'; '.join(parts)}."
+def note_implied_keys(
+    groups: Sequence[Group], keys: Iterable[str], names: DisplayNames
+) -> Iterator[str]:
+    """Yield a note with the values of the keys that get no column, by method if possible."""
+    methods = [names.format_value(STRATEGY, one.runs[0].get_setting(STRATEGY)) for one in groups]
+    parts = list[str]()
+    for key in keys:
+        values = [group.all_settings[key] for group in groups]
+        text = abridge_list([*filter(None, dict.fromkeys(values))])
+        if len({*zip(methods, values, strict=True)}) == len({*methods}):
+            text = format_values_with_methods(methods, values)
+        parts.append(f"{key}: {text}")
+    if parts:
+        yield f"Other settings determine {'; '.join(parts)}. --columns KEY adds such a column."
 
 
 def note_unapplied_keys(runs: Sequence[FinishedRun]) -> Iterator[str]:

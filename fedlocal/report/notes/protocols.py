@@ -107,7 +107,7 @@ def note_unequal_conditions(
     by_method = ComparisonKeys(keys.method_keys[:1], [])
     methods = [names.format_settings(row, by_method.method_keys, "") for row in rows]
     parts = [
-        f"{key}: {_format_values_with_methods(methods, (row[key] or 'none' for row in rows))}"
+        f"{key}: {format_values_with_methods(methods, (row[key] or 'none' for row in rows))}"
         for key in filter(is_always_condition_key, keys.conditions)
         if not by_method.is_swept_across_methods(rows, [key])
     ]
@@ -150,7 +150,7 @@ def note_unequal_training(
             if any(len(one - {"", UNKNOWN}) > 1 for one in value_sets):
                 verb = "also differ"
             texts = [values[at] for at in block]
-            text = _format_values_with_methods((methods[at] for at in block), texts)
+            text = format_values_with_methods((methods[at] for at in block), texts)
             first_conditions.setdefault(text * any(map(_may_differ, value_sets)), condition)
         if text := next(filter(None, first_conditions), ""):
             example = f", for example at {first_conditions[text]}" * (len(first_conditions) > 1)
@@ -201,12 +201,12 @@ def _merge_training_setups(group: Group) -> dict[str, str]:
     return merged
 
 
-def _format_values_with_methods(methods: Iterable[str], values: Iterable[str]) -> str:
+def format_values_with_methods(methods: Iterable[str], values: Iterable[str]) -> str:
     """Format each distinct nonempty value, followed by the methods that have it.
 
-    >>> _format_values_with_methods("ABC", ["1", "2", "1"])
+    >>> format_values_with_methods("ABC", ["1", "2", "1"])
     '1 (A, C), 2 (B)'
-    >>> _format_values_with_methods("ABCDE", "11211")
+    >>> format_values_with_methods("ABCDE", "11211")
     '2 (C), otherwise 1'
     """
     by_value = dict[str, list[str]]()

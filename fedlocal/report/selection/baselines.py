@@ -67,9 +67,9 @@ def filter_runs(runs: list[FinishedRun], filters: list[str]) -> list[FinishedRun
         counts = Counter(run.get_setting(key) for run in list_baselines_under_their_jobs(runs))
         for value in (value for value in accepted if value not in counts):
             available = ", ".join(f"{one or 'nothing'} ({count})" for one, count in counts.items())
-            raise ValueError(
-                f"no run has {key}={value}{did_you_mean(value, counts)}; {key} is {available}"
-            )
+            hint = " (give --only once for each value)" if "," in value else ""
+            hint = hint or did_you_mean(value, counts)
+            raise ValueError(f"no run has {key}={value}{hint}; {key} is {available}")
         runs = [kept for run in runs for kept in _select_by_setting(run, key, accepted)]
     return runs
 

@@ -4,13 +4,14 @@ The values always come from the resolved configurations. What the user stated on
 several keys gets the column.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 from fedlocal.config.key_roles import Role, has_role
-from fedlocal.config.per_strategy import PER_STRATEGY
+from fedlocal.config.per_strategy import PER_STRATEGY, parse_strategy_setting
 from fedlocal.report.runs import FinishedRun, add_settings
 from fedlocal.report.selection.conditions import (
     is_always_condition_key,
@@ -38,6 +39,7 @@ from fedlocal.report.settings import (
 )
 
 FOLD = "dataset.fold"
+REFERENCE = re.compile(r"\$\{([\w.]+)}")
 # The config group whose options are named methods for an experiment.
 EXPERIMENT_METHOD = "experiment/method"
 _METHOD_KEYS = (NAME, STRATEGY, STRATEGY_TARGET, STRATEGY_VARIANT)
@@ -69,8 +71,8 @@ def list_stated_keys(runs: Sequence[FinishedRun]) -> list[str]:
 
 def mark_per_strategy_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
     """Add the setting `per_strategy`, which lists the keys that are a part of each method."""
-    paths = (key.split(".", 2) for run in runs for key in run.stated)
-    keys = dict.fromkeys(path[2] for path in paths if path[0] == PER_STRATEGY and path[2:])
+    settings = (parse_strategy_setting(f"{key}=") for run in runs for key in run.stated)
+    keys = dict.fromkeys(setting.key for setting in settings if setting)
     return [add_settings(run, {PER_STRATEGY: ",".join(keys)}) for run in runs] if keys else runs
 
 
@@ -144,30 +146,44 @@ def find_implied_keys(
 ) -> list[str]:
     """Return the varying keys that only follow from others, and so get no column.
 
-    Such a key was stated as a formula of other keys, or it was not swept and follows from the
-    method or from the option of its group. A condition is never hidden behind a key that competes.
+    Such a key is a formula of other keys, or it was not swept and follows from the method or from
+    the option of its group. A condition is never hidden behind a key that competes.
     """
-    # Tables repeat a method that has its own H under each swept one.
-    ignored = ["H"] * any("H" in run.summary.get("used", ()) for run in runs)
-    # A ranking needs the batch size, since a clock may charge nothing for examples.
-    kept = {*_METHOD_KEYS, *_ADDED_KEYS, REPEAT, "batch_size", *requested, *tuned, *ignored}
+    # A ranking needs the batch size, since a clock may charge nothing for examples. Tables repeat a
+    # method that has its own H under each swept one.
+    kept = {*_METHOD_KEYS, *_ADDED_KEYS, REPEAT, "batch_size", *requested}
+    kept.update(["H"] * any("H" in run.summary.get("used", ()) for run in runs))
     implied = list[str]()
     for key in reversed(rows[0]):
-        if key in kept or count_combinations(rows, [key]) == 1:
+        if key in tuned or count_combinations(rows, [key]) == 1:
+            continue
+        stating = [run for run in runs if key in run.stated] or runs
+        inputs = set[str]().union(*(find_inputs(key, formulas[run.folder]) for run in stating))
+        if key in kept and inputs.isdisjoint(tuned):
             continue
         sources = [one for one in rows[0] if one not in (key, *implied, *_ADDED_KEYS, REPEAT)]
         is_fixed = is_always_condition_key(key)
-        if any(key in run.stated and key in formulas[run.folder] for run in runs):
-            if is_fixed or is_condition_key(key) or is_schedule_key(rows, key):
-                is_source = is_always_condition_key if is_fixed else is_condition_key
-                sources = [one for one in sources if one in tuned or is_source(one)]
-        elif not is_fixed and (is_per_strategy(rows, key) or not _is_swept(key, runs)):
+        if inputs and (is_condition_key(key) or is_schedule_key(rows, key)):
+            is_source = is_always_condition_key if is_fixed else is_condition_key
+            sources = [one for one in sources if one in inputs and (one in tuned or is_source(one))]
+        elif not inputs:
+            is_swept = _is_swept(key, runs) and not is_per_strategy(rows, key)
+            if is_swept or is_fixed or get_root_key(key) == "clock":
+                continue
             sources = [one for one in sources if one in (*_METHOD_KEYS, get_root_key(key))]
-        else:
-            continue
         if is_determined(rows, key, sources):
             implied.append(key)
     return implied
+
+
+def find_inputs(key: str, formulas: Settings) -> set[str]:
+    """Return the keys that a key's formula refers to, directly or through others."""
+    found, pending = set[str](), [key]
+    while pending:
+        references = {*REFERENCE.findall(formulas.get(pending.pop(), ""))}
+        pending += references - found
+        found |= references
+    return found
 
 
 def _is_swept(key: str, runs: Sequence[FinishedRun]) -> bool:

@@ -1,1 +1,1 @@
-"""The tables of a report: one description, what fills it, and its writers."""
+"""The tables of a report: one description, and what fills it."""

@@ -39,21 +39,15 @@ def build_chosen_table(report: Report, with_candidates: bool = True) -> Table:
 
 def tabulate_candidates(groups: list[Group]) -> list[Row]:
     """Return the rows of chosen_values.csv, one for each candidate."""
-    return [
-        {
-            **group.settings,
-            **trial.values,
-            "chosen": trial is choice.best,
-            "metric": choice.criterion and choice.criterion.metric,
-            "score": trial.score,
-            "seconds_to_target": trial.seconds,
-            "diverged_runs": trial.diverged,
-            CAVEATS: format_caveat_names(collect_choice_caveats(choice)) * (trial is choice.best),
-        }
-        for group in groups
-        for choice in group.choices
-        for trial in choice.trials
-    ]
+    rows = list[Row]()
+    for group, choice in ((one, choice) for one in groups for choice in one.choices):
+        best, caveats = choice.best, format_caveat_names(collect_choice_caveats(choice))
+        metric = choice.criterion and choice.criterion.metric
+        for trial in choice.trials:
+            row = group.settings | trial.values | {"chosen": trial is best, "metric": metric}
+            row |= {"score": trial.score, "seconds_to_target": trial.seconds}
+            rows.append(row | {"diverged_runs": trial.diverged, CAVEATS: caveats * (trial is best)})
+    return rows
 
 
 def describe_tuning(report: Report) -> list[str]:

@@ -4,18 +4,9 @@ from collections.abc import Sequence
 from math import isfinite, isnan, nan
 from typing import NamedTuple
 
+from fedlocal.report.analysis import uncertainty
 from fedlocal.report.analysis.results import Measure, Results, get_metric_direction
 from fedlocal.report.analysis.series import Row
-from fedlocal.report.analysis.uncertainty import (
-    MIN_PAIRS,
-    SIGNIFICANCE_LEVEL,
-    Difference,
-    apply_holm_correction,
-    compare_paired,
-    compute_paired_differences,
-    compute_sign_flip_p_value,
-    count_pairs_for_significance,
-)
 from fedlocal.report.names import DisplayNames
 from fedlocal.report.notes.keys import note_repeated_groups
 from fedlocal.report.selection.conditions import ComparisonKeys
@@ -63,7 +54,7 @@ class Comparison(NamedTuple):
     measure: Measure
     a: Group
     b: Group
-    interval: Difference
+    interval: uncertainty.Difference
     p_uncorrected: float
     p: float
     required_pairs: int
@@ -99,13 +90,17 @@ def compare_methods(
                 baseline = block[_find_baseline(baseline_name, [groups[at] for at in block], keys)]
                 pairs = [(at, baseline) for at in block if at != baseline]
             has_folds = bool(samples[pairs[0][0]].test_train_ratio)
-            differences = (compute_paired_differences(samples[a], samples[b]) for a, b in pairs)
-            p_values = [nan if has_folds else compute_sign_flip_p_value(x) for x in differences]
-            required = 0 if has_folds else count_pairs_for_significance(len(pairs))
+            differences = (
+                uncertainty.compute_paired_differences(samples[a], samples[b]) for a, b in pairs
+            )
+            p_values = [
+                nan if has_folds else uncertainty.compute_sign_flip_p_value(x) for x in differences
+            ]
+            required = 0 if has_folds else uncertainty.count_pairs_for_significance(len(pairs))
             for (a, b), raw, p in zip(
-                pairs, p_values, apply_holm_correction(p_values), strict=True
+                pairs, p_values, uncertainty.apply_holm_correction(p_values), strict=True
             ):
-                interval = compare_paired(samples[a], samples[b])
+                interval = uncertainty.compare_paired(samples[a], samples[b])
                 caveats = samples[a].caveats | samples[b].caveats
                 statistics = interval, raw, p, required, caveats
                 comparisons.append(Comparison(measure, groups[a], groups[b], *statistics))
@@ -187,12 +182,16 @@ def build_comparison_table(
         columns.append(Column.from_texts("p", texts))
         notes.append(P_VALUE_NOTE)
     if needed := [x.required_pairs for x in comparisons if x.interval.pairs < x.required_pairs]:
-        notes.append(f"A p below {SIGNIFICANCE_LEVEL} needs {max(needed)} seeds or more.")
+        notes.append(
+            f"A p below {uncertainty.SIGNIFICANCE_LEVEL} needs {max(needed)} seeds or more."
+        )
     differences = [one.interval for one in comparisons]
     if not all(isfinite(one.difference) for one in differences):
         notes.append(UNDEFINED_NOTE)
     if any(one.pairs > 1 and isfinite(one.difference) and isnan(one.low) for one in differences):
-        notes.append(f"Fewer than {MIN_PAIRS} pairs with equal differences give no interval.")
+        notes.append(
+            f"Fewer than {uncertainty.MIN_PAIRS} pairs with equal differences give no interval."
+        )
     table = Table(settings, columns, notes + note_repeated_groups(results.groups, names))
     return table.add_notes(table.explain_marks())
 

@@ -6,7 +6,7 @@ from math import inf, isnan
 from typing import NamedTuple
 
 from fedlocal.report.analysis.clocks import describe_downloads
-from fedlocal.report.analysis.goals import has_stopped_at_target
+from fedlocal.report.analysis.goals import TARGET_COSTS, has_stopped_at_target
 from fedlocal.report.analysis.predictions import (
     CLIENT,
     SCORES,
@@ -52,6 +52,7 @@ from fedlocal.report.tabular.comparison import (
 )
 from fedlocal.report.tabular.csv_files import format_seeds, get_final_metric, list_result_columns
 from fedlocal.report.tabular.table import Cell, Column, Table, list_breaks
+from fedlocal.utils.checks import did_you_mean
 
 UNRANKED_COLUMNS = ("round", "local_steps", "tokens", "wall_seconds", "lr", "period")
 CLIENT_NOTES = (
@@ -176,11 +177,14 @@ def build_paper_tables(
         scores, costs = ["seconds"], ["rounds", "bytes"]
     keys = _split_compared_keys(report, groups)
     available = results.list_measures(report.target)
-    asked = [key for key in columns if key not in available]
+    # The setting `lr` is meant, and not the last logged rate.
+    hidden = {*report.implied_keys, *report.tuned_keys} - TARGET_COSTS.keys()
+    asked = [key for key in columns if key not in available or key in hidden]
     if unknown := [key for key in asked if not any(run.get_setting(key) for run in report.runs)]:
-        listed = ", ".join(available)
-        raise ValueError(f"--columns must be among {listed}, or settings; got {unknown[0]}")
-    measures = [available[key] for key in columns if key in available]
+        near = did_you_mean(unknown[0], [*available, *report.run_keys])
+        listed = f"{', '.join(available)}, or keys of the runs' configurations"
+        raise ValueError(f"--columns must be among {listed}; got {unknown[0]}{near}")
+    measures = [available[key] for key in columns if key not in asked]
     defaults = [available[key] for key in (scores[:1] if pivot_keys else scores + costs)]
     shown = [*report.tuned_keys * (not pivot_keys), *asked]
     extra = [_read_settings(group, shown) for group in groups]
@@ -232,7 +236,11 @@ def _explain_rows(report: Report, shown_keys: Sequence[str] = ()) -> list[str]:
     if not all(group.is_finished for group in report.groups):
         notes.append("Unfinished runs are shown at their last evaluation, and are not compared.")
     hidden = (key for key in report.implied_keys if key not in shown_keys)
-    return [*notes, *describe_tuning(report), *note_implied_keys(report.groups, hidden)]
+    return [
+        *notes,
+        *describe_tuning(report),
+        *note_implied_keys(report.groups, hidden, report.names),
+    ]
 
 
 def _split_results_by_client(groups: list[Group], columns: Sequence[str]) -> list[Group]:
@@ -289,9 +297,9 @@ def build_sweep_table(
         listed = ", ".join(varied)
         raise ValueError(f"--across must be settings that vary ({listed}); got {unknown[0]}")
     blocks = keys.group_by_condition(list_settings(groups))
-    rows = [(extra[at] if extra else {}) | group.settings for at, group in enumerate(groups)]
-    shown = dict.fromkeys([*varied, *(extra[0] if extra else ())])
-    row_keys = [key for key in shown if key not in pivot_keys]
+    rows = [{key: group.settings[key] for key in varied} for group in groups]
+    rows = [more | row for more, row in zip(extra, rows, strict=True)] if extra else rows
+    row_keys = [key for key in dict.fromkeys([*varied, *rows[0]]) if key not in pivot_keys]
     ordered = [at for block in blocks for at in block]
     positions = [(get_row_values(row, row_keys), get_row_values(row, pivot_keys)) for row in rows]
     places = {positions[at]: at for at in ordered}

@@ -32,8 +32,7 @@ from fedlocal.report.settings import count_combinations
 from fedlocal.report.tabular.chosen_values import build_chosen_table
 from fedlocal.report.tabular.published import build_published_table
 from fedlocal.report.tabular.results import build_cost_table, build_group_table, build_run_table
-from fedlocal.report.tabular.table import Cell, Table
-from fedlocal.report.tabular.writers import to_html
+from fedlocal.report.tabular.table import Cell, Table, to_html
 from fedlocal.report.webpage.charts import Chart, charts_to_json, describe_line, render_chart
 from fedlocal.report.webpage.graphs import build_graph_charts
 from fedlocal.report.webpage.partitions import build_partition_charts

@@ -10,7 +10,7 @@ from fedlocal.report.notes.runs import note_update_shares
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_run
 from fedlocal.report.tabular.results import build_paper_tables
-from fedlocal.report.tabular.writers import to_markdown
+from fedlocal.report.tabular.table import to_markdown
 from fedlocal.report.webpage.page import write_html_report
 from tests.support.flower.delays import is_update, name_site
 from tests.support.report.folders import amended, run_folder

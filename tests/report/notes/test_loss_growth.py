@@ -7,7 +7,7 @@ from fedlocal.report.command import main
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.groups import has_grown_loss
 from fedlocal.report.tabular.results import build_group_table, build_run_table
-from fedlocal.report.tabular.writers import to_html
+from fedlocal.report.tabular.table import to_html
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import cells, method_folder
 from tests.support.report.tables import report

@@ -8,7 +8,7 @@ import yaml
 
 from fedlocal.report.command import main
 from fedlocal.report.ranking import rank_configurations
-from fedlocal.report.tabular.results import build_paper_tables
+from fedlocal.report.tabular.results import build_group_table, build_paper_tables
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, cells, method_folder
 from tests.support.report.tables import read_bold, read_texts, report
@@ -43,7 +43,7 @@ def test_a_key_of_one_method_has_a_column_only_on_request(tmp_path):
     add_run(tmp_path, "fedprox", own=["strategy.mu=0.1", "lr=0.3"])
     table = build_paper_tables(report(tmp_path)).results
     assert [column.heading for column in table.settings] == ["method"]
-    assert "--columns shows them: strategy.mu=0.1; lr=0.1, 0.3." in " ".join(table.notes)
+    assert "strategy.mu: 0.1 (FedProx); lr: 0.1 (FedAvg), 0.3 (FedProx)." in " ".join(table.notes)
     against = "--compare", "strategy", "--against", "fedprox strategy.mu=0.1"
     file = tmp_path / "t.md"
     main([str(tmp_path), "--table", str(file), "--columns", "test_accuracy,lr", *against])
@@ -136,3 +136,51 @@ def test_a_sweep_whose_names_refer_to_the_seed_has_means(cli, here):
     assert outcome.code == 0, outcome.err
     rows = read_csv(here / "out/groups.csv")
     assert [(row["H"], row["seeds"]) for row in rows] == [("1", "0 1"), ("2", "0 1")]
+
+
+@pytest.mark.parametrize("key", ["name", "batch_size"])
+def test_what_follows_a_tuned_key_does_not_split_its_choice(tmp_path, key):
+    for period, accuracy in ((2, 0.5), (5, 0.9)):
+        values = f"H={period}", f"{key}={period}"
+        add_run(tmp_path, "a", *values, formulas={key: "${H}"}, accuracies=(accuracy,))
+    (group,) = report(tmp_path, best=["H"], by="test_accuracy").groups
+    assert group.all_settings["H"] == group.all_settings[key] == "5"
+
+
+def test_a_key_of_a_users_class_belongs_to_that_method(tmp_path):
+    add_run(tmp_path, "fedavg", accuracies=(0.5,))
+    add_run(tmp_path, "mine.Mine", own=["H=20"])
+    table = build_paper_tables(report(tmp_path)).results
+    assert [*read_bold(table)["test accuracy"]] == [False, True]
+    assert "H: 10 (FedAvg), 20 (Mine)" in " ".join(table.notes)
+
+
+def test_files_that_follow_a_variable_and_the_seed_stay_conditions(tmp_path):
+    formulas = {"file": "${site}${seed}", "dataset": {"path": "${file}.csv"}}
+    for site, seed in product(("easy", "hard"), (0, 1)):
+        values = f"site={site}", f"seed={seed}", f"dataset.path={site}{seed}.csv"
+        add_run(tmp_path, "a", *values, formulas=formulas, config={"file": f"{site}{seed}"})
+    paths = [group.settings["dataset.path"] for group in report(tmp_path).groups]
+    assert paths == ["easy${seed}.csv", "hard${seed}.csv"] and count_rankings(tmp_path) == 2
+
+
+def test_a_link_that_only_coincides_with_the_period_stays_a_condition(tmp_path):
+    for period, link in ((5, 0.001), (20, 1)):
+        values = f"H={period}", f"link={link}", f"clock.latency_seconds={link}"
+        add_run(tmp_path, "a", *values, formulas={"clock": {"latency_seconds": "${link}"}})
+    assert count_rankings(tmp_path) == 2
+
+
+def test_the_link_of_one_method_keeps_its_column(tmp_path):
+    add_run(tmp_path, "fedavg")
+    add_run(tmp_path, "fedprox", own=["clock.latency_seconds=0"])
+    assert list_shown(tmp_path) == ["method", "latency_seconds"]
+
+
+def test_a_requested_setting_is_not_the_metric_of_its_name(tmp_path):
+    add_run(tmp_path, "fedavg", "n=100", columns={"lr": (0.1, 0.01, 0.001)})
+    add_run(tmp_path, "fedprox", "n=100", own=["lr=0.3"], columns={"lr": (0.3, 0.03, 0.003)})
+    found = report(tmp_path)
+    table = build_paper_tables(found, ["lr", "test_accuracy"]).results
+    assert [*read_texts(table)["lr"]] == ["0.1", "0.3"] and len(table.results) == 1
+    assert [*read_texts(build_group_table(found))["n"]] == ["1", "1"]

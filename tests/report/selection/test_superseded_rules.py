@@ -17,7 +17,7 @@ from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import list_settings
 from fedlocal.report.selection.unfinished import read_all_runs
 from fedlocal.report.tabular.results import build_paper_tables
-from fedlocal.report.tabular.writers import to_markdown
+from fedlocal.report.tabular.table import to_markdown
 from fedlocal.runs.record.record import load_record, save_record
 from fedlocal.slots.compress import TopK
 from strategies import vrl_sgd

@@ -6,8 +6,7 @@ from itertools import product
 import pytest
 
 from fedlocal.report.tabular.results import build_paper_tables
-from fedlocal.report.tabular.table import Cell, Column, Table
-from fedlocal.report.tabular.writers import to_latex
+from fedlocal.report.tabular.table import Cell, Column, Table, to_latex
 from tests.support.report.folders import method_folder
 from tests.support.report.tables import report
 

@@ -15,8 +15,7 @@ from fedlocal.report.tabular.csv_files import (
     tabulate_runs,
 )
 from fedlocal.report.tabular.results import build_group_table
-from fedlocal.report.tabular.table import Column, Table
-from fedlocal.report.tabular.writers import to_latex, to_markdown
+from fedlocal.report.tabular.table import Column, Table, to_latex, to_markdown
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
 from tests.support.report.tables import read_texts

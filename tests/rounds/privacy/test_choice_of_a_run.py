@@ -9,7 +9,7 @@ import pytest
 from fedlocal.report.notes.runs import note_privacy_cost_of_choice
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import FinishedRun, create_run
-from fedlocal.report.tabular.writers import write_table
+from fedlocal.report.tabular.table import write_table
 from fedlocal.report.write import write_report
 
 CLIENT, EXAMPLE = "a client's whole data are added or removed", "an example of a client is added"

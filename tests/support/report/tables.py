@@ -8,7 +8,7 @@ import pandas as pd
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.tabular.csv_files import tabulate_groups, tabulate_runs, tabulate_target_costs
-from fedlocal.report.tabular.writers import to_html
+from fedlocal.report.tabular.table import to_html
 
 
 def cells(table) -> list[list[str]]:

@@ -13,7 +13,7 @@ from fedlocal.report.figures.drawing import draw_panels
 from fedlocal.report.figures.layout import Curve, Plot
 from fedlocal.report.figures.styles import FigureOptions
 from fedlocal.report.names import get_metric_label
-from fedlocal.report.tabular.writers import to_markdown
+from fedlocal.report.tabular.table import to_markdown
 
 COMBINED = "Two-bit VRL-SGD"
 HARDEST = select(K=8, H=20, partition__alpha=0.1)
