@@ -26,7 +26,7 @@ from fedlocal.config.overrides import (
 )
 from fedlocal.config.search import GRID_SAMPLER, GRID_SWEEPER, is_search
 from fedlocal.jobs.stored_settings import StoredRun
-from fedlocal.report.show import show_lines
+from fedlocal.utils.outputs import show_lines
 
 # Maximum number of runs that a message lists.
 MAX_LISTED_RUNS = 5

@@ -26,8 +26,8 @@ from fedlocal.report.choices import (
 )
 from fedlocal.report.runs import read_run
 from fedlocal.report.selection.groups import Group
-from fedlocal.report.show import show_lines
 from fedlocal.rounds.cost_budget import COST_FIELDS
+from fedlocal.utils.outputs import show_lines
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 

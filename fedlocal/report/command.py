@@ -11,7 +11,7 @@ from typing import Any
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.escaping import escape_control_characters, is_number
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.outputs import ignore_stdio_errors
+from fedlocal.utils.outputs import ignore_stdio_errors, show_lines
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.spelling import ALIAS_PATTERN, match_spelling
 from fedlocal.utils.units import parse_bandwidth, parse_seconds
@@ -50,7 +50,7 @@ def main(arguments: list[str] | None = None) -> None:
     from fedlocal.report.report import ReportOptions, build_report
     from fedlocal.report.selection.baselines import filter_runs
     from fedlocal.report.selection.unfinished import read_all_runs
-    from fedlocal.report.show import show_lines, show_published_comparisons, show_table
+    from fedlocal.report.show import show_published_comparisons, show_table
     from fedlocal.report.tabular.results import build_paper_tables
     from fedlocal.report.tabular.table import write_table
     from fedlocal.report.write import list_outdated_comparison_notes, write_report

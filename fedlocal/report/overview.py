@@ -22,7 +22,6 @@ from fedlocal.report.settings import count_combinations, flatten_config_to_strin
 from fedlocal.report.show import (
     RUN_COLUMNS,
     print_metrics_table,
-    show_lines,
     show_published_comparisons,
     show_table,
 )
@@ -30,6 +29,7 @@ from fedlocal.report.tabular.chosen_values import build_chosen_table
 from fedlocal.report.tabular.csv_files import tabulate_runs
 from fedlocal.report.tabular.results import build_paper_tables
 from fedlocal.report.tabular.table import Table
+from fedlocal.utils.outputs import show_lines
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import ORIGIN
 from fedlocal.utils.systems import format_command

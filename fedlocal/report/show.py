@@ -24,6 +24,7 @@ from fedlocal.report.tabular.published import (
 )
 from fedlocal.report.tabular.table import Column, Table
 from fedlocal.utils.escaping import escape_control_characters, escape_rich
+from fedlocal.utils.outputs import show_lines
 
 # Key in the row: heading, format.
 COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {
@@ -60,12 +61,6 @@ FALLBACK_COLUMNS = {
 RUN_COLUMNS = ("run", "round", "local_steps")
 # Settings of up to this many characters are never wrapped.
 MAX_UNWRAPPED_CHARS = 20
-
-
-def show_lines(lines: Iterable[str]) -> None:
-    """Print lines without their control characters."""
-    for line in lines:
-        print(escape_control_characters(line), flush=True)
 
 
 def show_table(table: Table, repeats_all_settings: bool = True) -> None:

@@ -3,7 +3,7 @@
 import io
 import logging
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from hashlib import sha256
 from tempfile import TemporaryFile
@@ -108,3 +108,9 @@ def ignore_stdio_errors(ignored: type[OSError] = OSError) -> None:
                 write_through=stream.write_through,
             )
             setattr(sys, name, tolerant_stream)
+
+
+def show_lines(lines: Iterable[str]) -> None:
+    """Print lines without their control characters."""
+    for line in lines:
+        print(escape_control_characters(line), flush=True)

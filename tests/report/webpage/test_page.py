@@ -112,7 +112,7 @@ def another_axis(folder):
       menu.value = [...menu.options].find((one) => one.text === wanted).value;
       change(menu);
       for (const name of ["xaxis", "yaxis"]) document.querySelector(`[name=${name}]`).click();
-      for (const line of [0, 2]) document.querySelector(`.lines [value="${line}"]`).click();
+      for (const line of [0, 2]) document.querySelector(`.lines [value="${line}-0"]`).click();
     """
     return page_of(folder, script=script)
 
@@ -192,13 +192,13 @@ def test_a_sweep_has_everything_in_it(drawn):
     assert len(re.findall('class="js-fill"', section(text, "curves"))) == 8
     assert "8 runs, 4 configurations" in text
     assert "one standard deviation" in section(text, "curves")
-    assert "needed to reach the test accuracy" in section(text, "target")
+    assert "with the test accuracy of a column" in section(text, "target")
     assert "0.790" not in section(text, "heat") and "0.300" in section(text, "heat")
     for name in ("partitions", "graphs"):
         assert "main-svg" in section(text, name)
     assert "fraction of the row client's" in section(text, "partitions")
     assert "spectral gap" in section(text, "graphs")
-    assert len(re.findall("<tr>", section(text, "groups"))) == 1 + 4
+    assert len(re.findall("<tr[ >]", section(text, "groups"))) == 1 + 4
     assert len(re.findall("<tr>", section(text, "runs"))) == 1 + 8
 
 
