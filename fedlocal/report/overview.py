@@ -28,7 +28,6 @@ from fedlocal.report.show import (
 from fedlocal.report.tabular.chosen_values import build_chosen_table
 from fedlocal.report.tabular.csv_files import tabulate_runs
 from fedlocal.report.tabular.results import build_paper_tables
-from fedlocal.report.tabular.table import Table
 from fedlocal.utils.outputs import show_lines
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import ORIGIN
@@ -90,7 +89,9 @@ def _show_ranking(report: Report, folder: Path, notes: list[str]) -> None:
     answer = build_answer(report)
     if len(answer.outcomes) > MAX_RANKED_CONDITIONS:
         title = f"{answer.title}, is in {folder / 'target.md'}. The winners:"
-        show_lines([*Table([], []).add_notes(notes).notes, title, *answer.conclusions])
+        # No cell is shown, and so no mark needs its note.
+        notes = [note for note in notes if not note.startswith(Caveat.GROWN_LOSS.mark)]
+        show_lines([*notes, title, *answer.conclusions])
     else:
         show_lines([f"{answer.title}:"])
         show_table(answer.table.add_notes(notes))

@@ -129,8 +129,9 @@ def print_metrics_table(
     scores = dict.fromkeys(key for row in rows for key in row if isinstance(row[key], float))
     further = [key for key in scores if key.startswith("test_") or is_main_error(key)]
     further = [key for key in further if key not in COLUMNS]
-    keys = [*COLUMNS]
-    keys[keys.index("test_r2") + 1 : 0] = further
+    usual = [*COLUMNS]
+    place = usual.index("test_r2") + 1
+    keys = [*usual[:place], *further, *usual[place:]]
     keys = [key for key in keys if any(row.get(key) is not None for row in rows)]
     results = list[Column]()
     for key in (key for key in keys if FALLBACK_COLUMNS.get(key) not in keys):

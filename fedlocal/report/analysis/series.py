@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedlocal.report.runs import FinishedRun, read_cost_budget
+from fedlocal.report.runs import FinishedRun, list_logged_values, read_cost_budget
 from fedlocal.report.selection.groups import Group, list_runs
 
 type Row = dict[str, Any]
@@ -148,6 +148,13 @@ def get_last_value(run: FinishedRun, metric: str) -> float:
     end = run.summary.get("best_round") if is_score(metric) and not run.diverged else None
     rows = [run.summary, *run.history[:end]][::-1]
     return next((row[metric] for row in rows if row.get(metric) is not None), nan)
+
+
+def get_final_metric(run: FinishedRun, key: str) -> float | None:
+    """Return a metric of a run's summary; None where it is undefined, nan after a divergence."""
+    if (value := run.summary.get(key)) is None and list_logged_values(run, key):
+        return nan
+    return value
 
 
 def compute_learning_curve(group: Group, metric: str, axis: Axis) -> Series:

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
 from fedlocal.report.analysis.results import get_metric_direction
+from fedlocal.report.analysis.series import get_final_metric
 from fedlocal.report.figures.drawing import save_png, wrap_label
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.selection.conditions import find_per_method_keys
@@ -20,7 +21,7 @@ from fedlocal.report.settings import (
     list_varied_keys,
     shorten_keys,
 )
-from fedlocal.report.tabular.csv_files import compute_column_statistics, get_final_metric
+from fedlocal.report.tabular.csv_files import compute_column_statistics
 from fedlocal.report.tabular.table import Cell, Column, Table, build_cell
 from fedlocal.utils.escaping import is_number
 

@@ -27,6 +27,8 @@ _NON_TRAINING_KEYS = (
     "clock", "evaluate", "goal", "metrics", "scoring", "diagnostics", "runtime", "device",
     "deterministic", "spill", "accumulate",
 )  # fmt: skip
+# The key of a run's fingerprint in a row of settings.
+_MODEL = "final model"
 
 
 def note_repeated_groups(groups: Sequence[Group], names: DisplayNames) -> list[str]:
@@ -111,13 +113,13 @@ def note_identical_weights(runs: Sequence[FinishedRun]) -> Iterator[str]:
     parts = list[str]()
     for key in (key for key in varied if key.partition(".")[0] not in _NON_TRAINING_KEYS):
         rows = [
-            {one: run.get_setting(one) for one in varied} | {"": model}
+            {one: run.get_setting(one) for one in varied} | {_MODEL: model}
             for run, model in zip(runs, models, strict=True)
             if _has_key(run, key)
         ]
         others = [one for one in varied if one != NAME and not is_determined(rows, one, [key])]
         ties = dict[tuple[str, ...], list[Settings]]()
-        for indices in group_rows(rows, ["", *others]).values():
+        for indices in group_rows(rows, [_MODEL, *others]).values():
             if len(values := tuple(dict.fromkeys(rows[at][key] for at in indices))) > 1:
                 ties.setdefault(values, []).extend(rows[at] for at in indices)
         for values, tied in ties.items():

@@ -16,9 +16,10 @@ from fedlocal.report.analysis.series import (
     BYTE_COSTS,
     REGION_COSTS,
     Row,
+    get_final_metric,
     is_evaluation_metric,
 )
-from fedlocal.report.runs import FinishedRun, list_logged_values
+from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.columns import list_stated_keys
 from fedlocal.report.selection.groups import Caveat, Group, list_runs
 from fedlocal.report.settings import format_setting_value
@@ -60,13 +61,6 @@ def list_result_columns(runs: Sequence[FinishedRun]) -> list[str]:
     first = ["tokens"] * ("tokens" in available) + ["local_loss"] * (not is_evaluated)
     costs = [*BYTE_COSTS, *(key for key in REGION_COSTS if key in available), "sim_seconds"]
     return ["round", "local_steps", *first, *scores, *costs, "wall_seconds"]
-
-
-def get_final_metric(run: FinishedRun, key: str) -> float | None:
-    """Return a run's final metric; None where it is undefined, nan where the run diverged."""
-    if (value := run.summary.get(key)) is None and list_logged_values(run, key):
-        return nan
-    return value
 
 
 def tabulate_runs(runs: Sequence[FinishedRun], keys: Sequence[str] | None = None) -> list[Row]:

@@ -18,6 +18,7 @@ from fedlocal.report.analysis.results import Measure, Results, get_metric_direct
 from fedlocal.report.analysis.series import (
     Row,
     describe_seeds_and_folds,
+    get_final_metric,
     list_costs,
 )
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
@@ -50,7 +51,7 @@ from fedlocal.report.tabular.comparison import (
     compare_methods,
     tabulate_comparisons,
 )
-from fedlocal.report.tabular.csv_files import format_seeds, get_final_metric, list_result_columns
+from fedlocal.report.tabular.csv_files import format_seeds, list_result_columns
 from fedlocal.report.tabular.table import Cell, Column, Table, list_breaks
 from fedlocal.utils.checks import did_you_mean
 
