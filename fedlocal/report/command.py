@@ -99,17 +99,20 @@ def main(arguments: list[str] | None = None) -> None:
         for key in filter(is_evaluation_metric, options.columns):
             if not key.endswith("_std") and not get_metric_direction(key, report.groups):
                 _print_notes([explain_unknown_direction(key)])
-        table = options.table and _resolve_output_path(options.out, options.table)
+        # A file's name without a folder goes into --out.
+        table, figure = (
+            options.out / file if options.out and file and file.name == str(file) else file
+            for file in (options.table, options.figure)
+        )
         write_report(report, out_dir, options.html, paper)
         if table:
             write_table(paper.results, table)
             record_requested_file(out_dir, table)
         _print_notes([f"warning of {line}" for line in report.warnings])
         _print_notes(list_outdated_comparison_notes(report, out_dir))
-        if options.figure is not None:
+        if figure:
             width = _parse_figure_width(options.width)
             design = report.figure_options._replace(panels=options.panel, width=width)
-            figure = _resolve_output_path(options.out, options.figure)
             notes = draw_paper_figure(report.displayed_groups, figure, options.y, options.x, design)
             _print_notes(notes)
             record_requested_file(out_dir, figure)
@@ -312,11 +315,6 @@ def _choose_output_folder(
             " choose another folder"
         )
     return out_dir
-
-
-def _resolve_output_path(out: Path | None, file: Path) -> Path:
-    """Return the path for an output file: a bare file name goes into `out`, if that is given."""
-    return out / file if out is not None and file.name == str(file) else file
 
 
 if __name__ == "__main__":

@@ -214,7 +214,8 @@ def name_own_methods(runs: Sequence[FinishedRun]) -> DisplayNames:
     same name. The runs' `name` takes precedence if it identifies the strategy's runs exactly, and
     the report also has unnamed runs.
     """
-    import_paths, run_names = dict[str, set[str]](), dict[str, set[str]]()
+    import_paths = dict[str, set[str]]()
+    run_names = dict[str, set[str]]()
     for run in runs:
         option, target, name = map(run.get_setting, (STRATEGY, STRATEGY_TARGET, NAME))
         import_paths.setdefault(option, set()).add(target)

@@ -45,7 +45,8 @@ def show_report(report: Report, folder: Path) -> None:
     Runs that differ only in seed and fold are averaged into one row. With a stated target, a
     ranking replaces the final values, unless the runs continue past their goal.
     """
-    names, runs = report.names, report.runs
+    names = report.names
+    runs = report.runs
     shown = [key for key in report.run_keys if key not in report.implied_keys]
     settings = [{key: run.get_setting(key) for key in shown} for run in runs]
     settings = names.merge_method_keys(settings)
@@ -57,7 +58,7 @@ def show_report(report: Report, folder: Path) -> None:
     shows_means = len(report.groups) < len(runs) and any(group.size > 1 for group in report.groups)
     continues = any(run.get_setting("goal.stop") == "false" for run in runs)
     shows_final_values = continues or not report.has_stated_target
-    shows_runs = shows_final_values and not shows_means and report.tuning is None
+    shows_runs = shows_final_values and not shows_means and not report.tuned_keys
     constant = [key for key in keys if count_combinations(texts, [key]) == 1]
     shared = {key: rows[0][key] for key in constant if texts[0][key]}
     show_lines(filter(None, [_describe_shared_settings(shared, len(runs))]))
@@ -70,7 +71,7 @@ def show_report(report: Report, folder: Path) -> None:
     show_published_comparisons(report.published_comparisons, names)
     if report.has_stated_target:
         _show_ranking(report, folder, [] if shows_final_values else report.ranking_notes)
-    if report.tuning is not None:
+    if report.tuned_keys:
         print("Chosen values:")
         show_table(build_chosen_table(report))
     show_lines([f"{format_count(len(runs), 'run')} -> {folder}"])

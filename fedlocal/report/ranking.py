@@ -73,7 +73,8 @@ class Ranking(NamedTuple):
 
 def rank_configurations(report: Report) -> Ranking:
     """Rank the configurations of a report that has a target, fastest first."""
-    target, groups = report.target, report.displayed_groups
+    target = report.target
+    groups = report.displayed_groups
     assert target is not None
     compared, others = report.split_keys(groups)
     # A user is given these, and cannot choose them to reach the target sooner. An unfinished run is

@@ -7,12 +7,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.config.overrides import is_under_any_key
+from fedlocal.report.analysis import comparable, tuning
 from fedlocal.report.analysis.clocks import describe_time_source
-from fedlocal.report.analysis.comparable import (
-    choose_accuracy_metric,
-    drop_incomparable_metrics,
-    find_standardized_columns,
-)
 from fedlocal.report.analysis.goals import (
     TARGET_COSTS,
     Target,
@@ -23,31 +19,16 @@ from fedlocal.report.analysis.goals import (
 from fedlocal.report.analysis.predictions import split_groups_by_test_client
 from fedlocal.report.analysis.results import Results
 from fedlocal.report.analysis.series import AXES, read_selected_scores
-from fedlocal.report.analysis.tuning import (
-    Tuning,
-    apply_stored_choices,
-    list_tuning_notes,
-    read_stored_choices,
-    select_best_hyperparameters,
-)
 from fedlocal.report.choices import Choice
 from fedlocal.report.figures.heat_maps import choose_heat_map_keys, choose_heat_map_metric
 from fedlocal.report.figures.styles import FigureOptions, Palette, build_palette
 from fedlocal.report.names import DisplayNames, name_own_methods, parse_labels
+from fedlocal.report.notes import protocols
 from fedlocal.report.notes import runs as run_notes
 from fedlocal.report.notes.keys import note_identical_weights, note_unapplied_keys
-from fedlocal.report.notes.protocols import (
-    note_unequal_conditions,
-    note_unequal_schedules,
-    note_unequal_training,
-)
 from fedlocal.report.notes.provenance import note_provenance, note_superseded_rules
 from fedlocal.report.runs import FinishedRun, add_to_summary
-from fedlocal.report.selection.baselines import (
-    hide_derived_keys,
-    list_baselines_under_their_jobs,
-    repeat_groups_over_ignored_keys,
-)
+from fedlocal.report.selection import baselines, versions
 from fedlocal.report.selection.columns import list_stated_keys, mark_per_strategy_keys
 from fedlocal.report.selection.conditions import ComparisonKeys, split_comparison_keys
 from fedlocal.report.selection.groups import (
@@ -58,12 +39,6 @@ from fedlocal.report.selection.groups import (
     mark_missing_runs,
 )
 from fedlocal.report.selection.lengths import drop_unused_round_limits, mark_original_lengths
-from fedlocal.report.selection.versions import (
-    load_records,
-    mark_code_versions,
-    mark_data_versions,
-    mark_superseded_rules,
-)
 from fedlocal.report.settings import REPEAT
 from fedlocal.report.tabular.published import PublishedComparison, compare_with_published
 
@@ -109,7 +84,8 @@ class Report:
         options: The user's options.
         runs: All runs, with recomputed simulated times if the user gave clock options.
         groups: Runs by configuration.
-        tuning: How `tune=` or `--best` has chosen the groups; or None.
+        tuned_keys: The keys whose values `tune=` or `--best` has chosen for each group.
+        has_tuning_runs: Whether other runs than those of the groups have decided these values.
         target: The target for the costs; None without a test accuracy.
         target_reason: Text that says how the target was chosen.
         heat_map_keys: Keys of the heat map's rows and columns; None if no map is drawn.
@@ -121,7 +97,8 @@ class Report:
     options: ReportOptions
     runs: list[FinishedRun]
     groups: list[Group]
-    tuning: Tuning | None
+    tuned_keys: list[str]
+    has_tuning_runs: bool
     target: Target | None
     target_reason: str
     heat_map_keys: tuple[str, str] | None
@@ -139,11 +116,6 @@ class Report:
         """Whether the user has set the target, which then ranks the configurations."""
         return self.target is not None and self.target_reason != AUTOMATIC_TARGET
 
-    @property
-    def tuned_keys(self) -> list[str]:
-        """The keys whose values were chosen for each group."""
-        return [*self.tuning.keys] if self.tuning else []
-
     @cached_property
     def implied_keys(self) -> list[str]:
         """The keys that only follow from the shown or the tuned settings."""
@@ -159,7 +131,7 @@ class Report:
     @cached_property
     def displayed_groups(self) -> list[Group]:
         """The groups to display, repeated for each value of a key that does not affect them."""
-        return repeat_groups_over_ignored_keys(self.groups)
+        return baselines.repeat_groups_over_ignored_keys(self.groups)
 
     @cached_property
     def published_comparisons(self) -> list[PublishedComparison]:
@@ -202,8 +174,8 @@ class Report:
             *note_identical_weights(self.runs),
             *list_budget_notes(self.runs),
             *note_provenance([group for group in self.groups if group.is_finished]),
-            *note_unequal_conditions(list_settings(groups), keys, self.names),
-            *note_unequal_training(
+            *protocols.note_unequal_conditions(list_settings(groups), keys, self.names),
+            *protocols.note_unequal_training(
                 [x for x in groups if x.is_finished], keys, self.names, with_length
             ),
             *run_notes.note_dense_broadcasts(self.runs, self.names),
@@ -222,9 +194,11 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     palette = options.palette or build_palette(runs)
     runs, notes = _prepare_runs(runs, options)
     runs, compared, length_notes = mark_original_lengths(runs, options.compared)
-    tuned_keys, choices = read_stored_choices(runs)
-    runs, rule_keys = mark_superseded_rules(runs, options.best)
-    uncapped, limit_notes = drop_unused_round_limits(list_baselines_under_their_jobs(runs))
+    tuned_keys, choices = tuning.read_stored_choices(runs)
+    runs, rule_keys = versions.mark_superseded_rules(runs, options.best)
+    uncapped, limit_notes = drop_unused_round_limits(
+        baselines.list_baselines_under_their_jobs(runs)
+    )
     notes += length_notes + limit_notes
     requested = [*options.requested, *compared, *rule_keys]
     groups = group_runs(uncapped, requested, [*tuned_keys, *options.best])
@@ -232,11 +206,11 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     names = _build_display_names(runs, groups, options.labels, percent)
     if options.best and not all(group.is_finished for group in groups):
         notes.append("--best leaves out the unfinished runs")
-    groups, tuning = _apply_tuning(groups, tuned_keys, choices, options)
+    groups, tuned_keys, has_tuning_runs = _apply_tuning(groups, tuned_keys, choices, options)
     groups, missing_notes = mark_missing_runs(groups)
-    notes += missing_notes + (list_tuning_notes(tuning, groups) if tuning else [])
-    rows = list_settings(repeat_groups_over_ignored_keys(groups))
-    notes += note_unequal_schedules(rows, split_comparison_keys(rows, compared))
+    notes += missing_notes + tuning.list_tuning_notes(groups, tuned_keys, has_tuning_runs)
+    rows = list_settings(baselines.repeat_groups_over_ignored_keys(groups))
+    notes += protocols.note_unequal_schedules(rows, split_comparison_keys(rows, compared))
     heat_keys, heat_notes = choose_heat_map_keys(groups, names, options.heat)
     notes = [
         *run_notes.note_mixed_datasets(runs),
@@ -251,7 +225,19 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     target, reason = _choose_target([x for x in groups if x.is_finished] or groups, options.target)
     metric = choose_heat_map_metric(groups, options.metric)
     design = FigureOptions(names=names, compared=compared, palette=palette)
-    return Report(options, runs, groups, tuning, target, reason, heat_keys, metric, design, notes)
+    return Report(
+        options,
+        runs,
+        groups,
+        tuned_keys,
+        has_tuning_runs,
+        target,
+        reason,
+        heat_keys,
+        metric,
+        design,
+        notes,
+    )
 
 
 def _prepare_runs(
@@ -259,33 +245,35 @@ def _prepare_runs(
 ) -> tuple[list[FinishedRun], list[str]]:
     """Give the runs their reported scores and times, and mark their versions; also return notes."""
     runs = [add_to_summary(run, read_selected_scores(run.summary, run.history)) for run in runs]
-    runs, clock_notes = [*map(hide_derived_keys, runs)], list[str]()
+    runs = [*map(baselines.hide_derived_keys, runs)]
+    clock_notes = list[str]()
     if options.clock:
         # A clock imports torch.
         from fedlocal.report.analysis.retimed import retime_runs
 
         runs, clock_notes = retime_runs(runs, options.clock)
-    runs, metric_notes = drop_incomparable_metrics(mark_per_strategy_keys(runs))
-    runs, data_notes = mark_data_versions(mark_code_versions(runs, load_records(runs)))
+    runs, metric_notes = comparable.drop_incomparable_metrics(mark_per_strategy_keys(runs))
+    runs, data_notes = versions.mark_data_versions(
+        versions.mark_code_versions(runs, versions.load_records(runs))
+    )
     return runs, clock_notes + metric_notes + data_notes
 
 
 def _apply_tuning(
     groups: list[Group], keys: Sequence[str], choices: Mapping[Path, Choice], options: ReportOptions
-) -> tuple[list[Group], Tuning | None]:
-    """Apply the choices of tuned sweeps, or else make those of `--best`."""
+) -> tuple[list[Group], list[str], bool]:
+    """Return the chosen groups, the tuned keys, and whether `tune=` chose instead of `--best`."""
     keys = [key for key in groups[0].settings if is_under_any_key(key, keys)]
-    if keys and (merged := apply_stored_choices(groups, keys, choices)):
+    if keys and (merged := tuning.apply_stored_choices(groups, keys, choices)):
         if options.by or not {*keys} >= {*options.best}:
             raise ValueError(
                 f"tune= has already chosen {' and '.join(keys)} on other seeds; leave out --best,"
                 " or list all keys in tune=[...] of a new sweep"
             )
-        return merged, Tuning(keys, has_fresh_seeds=True)
-    if not options.best:
-        return groups, None
-    chosen = select_best_hyperparameters(groups, options.best, options.by)
-    return chosen, Tuning(options.best, has_fresh_seeds=False)
+        return merged, keys, True
+    if options.best:
+        groups = tuning.select_best_hyperparameters(groups, options.best, options.by)
+    return groups, [*options.best], False
 
 
 def _build_display_names(
@@ -302,7 +290,7 @@ def _build_display_names(
         names,
         custom_labels=parse_labels(label_arguments, allowed),
         percent=percent,
-        standardized=find_standardized_columns(run.summary for run in runs),
+        standardized=comparable.find_standardized_columns(run.summary for run in runs),
         time_kind=describe_time_source(runs),
     )
 
@@ -323,6 +311,8 @@ def _choose_target(groups: list[Group], requested: float | None) -> tuple[Target
     # A run that ended at its goal might have reached more.
     goal = find_common_target(groups)
     has_accuracy = automatic is not None or any(group.diverged for group in groups)
-    if goal and (goal.metric != choose_accuracy_metric(groups) or (goal.value and has_accuracy)):
+    if goal and (
+        goal.metric != comparable.choose_accuracy_metric(groups) or (goal.value and has_accuracy)
+    ):
         return goal, "goal.target of the runs"
     return automatic, AUTOMATIC_TARGET

@@ -69,7 +69,8 @@ def update_report(report: Report, output_folder: Path) -> None:
     choices = [group.choices for group in report.groups]
     shown = tabulate_runs(report.runs), report.run_table_notes, report.warnings, choices
     times = [read_modification_time(run.folder / SUMMARY) for run in report.runs]
-    content = digest_json([repr(shown), times, get_version_with_source_hash()])
+    version = get_version_with_source_hash()
+    content = digest_json({"shown": repr(shown), "times": times, "by": version})
     if not has_report(output_folder, content):
         with replace_report_files(output_folder, content) as draft:
             _write_tables(report, draft)
@@ -105,7 +106,7 @@ def _write_tables(report: Report, folder: Path) -> None:
         table = answer.table.add_notes([*answer.conclusions, *report.ranking_notes])
         text = f"{escape_markdown(answer.title)}:\n\n{to_markdown(table)}"
         (folder / "target.md").write_text(text, encoding="utf-8", newline="")
-    if report.tuning is not None:
+    if report.tuned_keys:
         # The candidates would not fit a page.
         tables = build_chosen_table(report), build_chosen_table(report, with_candidates=False)
         _write_formats(folder / "chosen_values", tabulate_candidates(report.groups), *tables)
@@ -130,7 +131,8 @@ def _write_formats(
 
 
 def _draw_figures(report: Report, folder: Path) -> None:
-    groups, options = report.displayed_groups, report.figure_options
+    groups = report.displayed_groups
+    options = report.figure_options
     draw_training_curves(groups, folder / CURVES, options)
     plots = {"clients": build_client_plot(report.groups, report.names)}
     if "auc" in list_prediction_metrics(groups):

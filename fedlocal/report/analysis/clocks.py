@@ -89,7 +89,8 @@ def compute_download_seconds(run: FinishedRun) -> float | None:
     if not run.summary.get("redundant_examples"):
         return 0.0
     clock = _read_clock(run)
-    size, bandwidth = run.summary.get("copied_bytes"), clock.terms.get("bandwidth_bytes")
+    size = run.summary.get("copied_bytes")
+    bandwidth = clock.terms.get("bandwidth_bytes")
     if size is None or bandwidth is None:
         return None
     clients = len(run.summary["client_weights"])

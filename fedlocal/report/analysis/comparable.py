@@ -67,7 +67,8 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
     advice = f"compare {metric}"
     lacking = [run.label for run in runs if not list_logged_values(run, metric)]
     if are_tested_on_held_out_clients(runs):
-        advice, lacking = "by_client.md has each model's result on the held-out client", []
+        advice = "by_client.md has each model's result on the held-out client"
+        lacking = []
     left_out = "" if all(kinds) else " are left out: they"
     notes = [
         f"test_* and validation_* of runs with {_RUN_KINDS[kind]}{left_out} {meaning};"

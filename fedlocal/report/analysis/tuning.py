@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from math import isfinite
 from pathlib import Path
 from statistics import fmean
-from typing import NamedTuple
 
 from fedlocal.report.analysis.comparable import HIDDEN_METRICS
 from fedlocal.report.analysis.goals import (
@@ -27,18 +26,6 @@ from fedlocal.report.settings import (
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 
 DEFAULT_SELECTION_METRICS = ("validation_accuracy", "validation_loss")
-
-
-class Tuning(NamedTuple):
-    """How the values of a report's groups were chosen; each group has its own choices.
-
-    Attributes:
-        keys: The tuned keys.
-        has_fresh_seeds: Whether other runs than those of the groups have decided.
-    """
-
-    keys: Sequence[str]
-    has_fresh_seeds: bool
 
 
 def compare_candidates(candidates: Sequence[Group], metric: str | None = None) -> Choice:
@@ -115,7 +102,8 @@ def select_best_hyperparameters(
 
 def read_stored_choices(runs: Sequence[FinishedRun]) -> tuple[list[str], dict[Path, Choice]]:
     """Return the tuned keys and each folder's choice, if all runs are final runs of `tune=`."""
-    keys, choices = list[str](), dict[Path, Choice]()
+    keys = list[str]()
+    choices = dict[Path, Choice]()
     for parent in dict.fromkeys(run.folder.parent for run in runs):
         if (record := load_tuning_record(parent)) is None:
             return [], {}
@@ -152,7 +140,9 @@ def list_criteria(groups: Sequence[Group]) -> list[Criterion]:
     return [*dict.fromkeys(x.criterion for one in groups for x in one.choices if x.criterion)]
 
 
-def list_tuning_notes(tuning: Tuning, groups: Sequence[Group]) -> list[str]:
+def list_tuning_notes(
+    groups: Sequence[Group], keys: Sequence[str], has_tuning_runs: bool
+) -> list[str]:
     """Return notes on values at the edge of their grid, and on a metric that biases the choice."""
     edges = dict.fromkeys(
         f"{group.label}: {key}={choice.best.values[key]}"
@@ -162,9 +152,9 @@ def list_tuning_notes(tuning: Tuning, groups: Sequence[Group]) -> list[str]:
     )
     listed = abridge_list([*edges])
     notes = [f"the best value is at the edge of the searched range for {listed}"] * bool(edges)
-    decays = [key for key in tuning.keys if key.endswith((".l2", ".weight_decay"))]
+    decays = [key for key in keys if key.endswith((".l2", ".weight_decay"))]
     for metric in dict.fromkeys(one.metric for one in list_criteria(groups)):
-        if is_test_metric(metric) and not tuning.has_fresh_seeds:
+        if is_test_metric(metric) and not has_tuning_runs:
             notes.append(
                 f"--by {metric} selects on test examples, so the test results are optimistically"
                 " biased"

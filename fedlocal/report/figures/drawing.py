@@ -85,8 +85,10 @@ def render_figure(layout: PlotLayout, inches: float, for_paper: bool = False) ->
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    plot, titles = layout.plot, layout.styles.panels
-    columns, limit = layout.styles.columns, max(1, int((inches - MARGIN) / MIN_PANEL_WIDTH))
+    plot = layout.plot
+    titles = layout.styles.panels
+    columns = layout.styles.columns
+    limit = max(1, int((inches - MARGIN) / MIN_PANEL_WIDTH))
     if not 0 < columns <= limit:
         # Spread the panels evenly over as few rows as possible.
         columns = ceil(len(titles) / ceil(len(titles) / limit))
@@ -144,10 +146,12 @@ def _draw_panels(
     """Draw the lines into their panels, each `width` by `height` inches, and set the axes."""
     from matplotlib.transforms import Bbox
 
-    plot, styles = layout.plot, layout.styles
+    plot = layout.plot
+    styles = layout.styles
     by_title = dict(zip(styles.panels, panels, strict=True))
     for (_, series, is_reference), style, *_ in layout.lines:
-        panel, edges = by_title[style.panel], series.compute_band_edges()
+        panel = by_title[style.panel]
+        edges = series.compute_band_edges()
         line = _build_line_arguments(styles, style, sum(map(isfinite, series.mean)), for_paper)
         band = {"color": line["color"], "alpha": 0.2, "lw": 0}
         if is_reference:
@@ -208,7 +212,8 @@ def _add_legend(figure: Figure, layout: PlotLayout, for_paper: bool) -> float:
     from matplotlib import rcParams
     from matplotlib.lines import Line2D
 
-    styles, diverged = layout.styles, layout.find_diverged_colors()
+    styles = layout.styles
+    diverged = layout.find_diverged_colors()
     handles, labels = list[Line2D](), list[str]()
     for color in sorted({line.style.color for line in layout.lines if styles.color_labels[1:]}):
         arguments = _build_line_arguments(styles, LineStyle(color), 0, for_paper)

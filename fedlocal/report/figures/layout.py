@@ -95,7 +95,8 @@ class PlotLayout(NamedTuple):
     def list_caption(self) -> list[str]:
         """Return the sentences on bands, on crosses and on hidden lines."""
         labels = dict[tuple[str, ...], list[str]]()
-        hidden, marked = list[str](), self.find_diverged_colors()
+        hidden = list[str]()
+        marked = self.find_diverged_colors()
         for (_, series, _), style, _, is_visible in self.lines:
             label = self.styles.format_label(style)
             if is_visible:

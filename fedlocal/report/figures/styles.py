@@ -174,7 +174,9 @@ def assign_line_styles(
     if unknown := [key for key in options.panels if key not in method_keys + conditions]:
         varied = ", ".join(method_keys + conditions)
         raise ValueError(f"--panel must be settings that vary ({varied}); got {unknown[0]}")
-    panels, names, palette = [*options.panels], options.names, options.palette
+    panels = [*options.panels]
+    names = options.names
+    palette = options.palette
     color_keys = [key for key in method_keys if key not in panels]
     dash_keys = [key for key in conditions if key not in panels]
 

@@ -92,7 +92,8 @@ def _find_stale_runs(
 ) -> tuple[list[FinishedRun], list[str]]:
     """Return the runs whose files, as found from the working directory, differ; and those files."""
     list_edits = cache(lambda code: list_file_edits(dict(code)))
-    stale, names = list[FinishedRun](), set[str]()
+    stale = list[FinishedRun]()
+    names = set[str]()
     for run in runs:
         record = records[run.folder]
         if edits := drop_accepted_edits(list_edits((*record.code.items(),)), record):

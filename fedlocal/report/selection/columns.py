@@ -178,7 +178,8 @@ def find_implied_keys(
 
 def find_inputs(key: str, formulas: Settings) -> set[str]:
     """Return the keys that a key's formula refers to, directly or through others."""
-    found, pending = set[str](), [key]
+    found = set[str]()
+    pending = [key]
     while pending:
         references = {*REFERENCE.findall(formulas.get(pending.pop(), ""))}
         pending += references - found

@@ -41,7 +41,8 @@ def tabulate_candidates(groups: list[Group]) -> list[Row]:
     """Return the rows of chosen_values.csv, one for each candidate."""
     rows = list[Row]()
     for group, choice in ((one, choice) for one in groups for choice in one.choices):
-        best, caveats = choice.best, format_caveat_names(collect_choice_caveats(choice))
+        best = choice.best
+        caveats = format_caveat_names(collect_choice_caveats(choice))
         metric = choice.criterion and choice.criterion.metric
         for trial in choice.trials:
             row = group.settings | trial.values | {"chosen": trial is best, "metric": metric}
@@ -52,8 +53,9 @@ def tabulate_candidates(groups: list[Group]) -> list[Row]:
 
 def describe_tuning(report: Report) -> list[str]:
     """Return the notes that say how the values of a table were chosen, if any were."""
-    tuning, names, criteria = report.tuning, report.names, list_criteria(report.groups)
-    if tuning is None or not criteria:
+    names = report.names
+    criteria = list_criteria(report.groups)
+    if not criteria:
         return []
 
     def describe(criterion: Criterion) -> str:
@@ -63,17 +65,17 @@ def describe_tuning(report: Report) -> list[str]:
         level = names.format_metric_value(criterion.metric, criterion.target)
         return f"the shortest time to a {metric} of {level}"
 
-    keys = " and ".join(names.format_keys(tuning.keys).values())
-    seeds = " on other seeds" * tuning.has_fresh_seeds
+    keys = " and ".join(names.format_keys(report.tuned_keys).values())
+    seeds = " on other seeds" * report.has_tuning_runs
     notes = [f"Each result uses the {keys} with {', or '.join(map(describe, criteria))}{seeds}."]
     if not all(choice.criterion for group in report.groups for choice in group.choices):
         notes.append("Some results had only one candidate, and are not tuned.")
-    if not tuning.has_fresh_seeds and any(is_test_metric(one.metric) for one in criteria):
+    if not report.has_tuning_runs and any(is_test_metric(one.metric) for one in criteria):
         notes.append("This selection used test examples, so the results are optimistically biased.")
     uses_times = any(one.target is not None for one in criteria)
-    if report.options.clock and tuning.has_fresh_seeds and uses_times:
+    if report.options.clock and report.has_tuning_runs and uses_times:
         notes.append("The tuning runs keep the times of the sweep's own clock.")
-    if tuning.has_fresh_seeds and any(map(is_private_run, report.runs)):
+    if report.has_tuning_runs and any(map(is_private_run, report.runs)):
         notes.append("No epsilon includes the privacy cost of the tuning runs.")
     return notes
 

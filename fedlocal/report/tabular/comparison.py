@@ -151,7 +151,9 @@ def build_comparison_table(
 ) -> Table:
     """Build a table of differences, which are bold if their interval excludes 0."""
     measures = [*dict.fromkeys(one.measure for one in comparisons)]
-    headings, means, intervals = list[str](), list[str](), list[str]()
+    headings = list[str]()
+    means = list[str]()
+    intervals = list[str]()
     for measure in measures:
         heading, size = choose_measure_unit(results, measure, measures, names)
         some = (one.interval for one in comparisons if one.measure == measure)

@@ -76,7 +76,8 @@ def build_run_table(report: Report) -> Table:
     """Build a table with the settings and final results of each run."""
     groups = [Group(run.label, {}, (run,)) for run in report.runs]
     rows = [{"run": group.label} | _read_settings(group, report.run_keys) for group in groups]
-    results, measures = Results(groups), _list_result_measures(groups)
+    results = Results(groups)
+    measures = _list_result_measures(groups)
     names = _name_last_round(report)
     units = (choose_measure_unit(results, one, measures, names) for one in measures)
     columns = [*map(build_result_column, units, map(results.summarize, measures), strict=True)]
@@ -87,7 +88,8 @@ def build_run_table(report: Report) -> Table:
 def build_group_table(report: Report) -> Table:
     """Build a table with all final results of each configuration."""
     groups = report.displayed_groups
-    keys, names = report.split_keys(groups), _name_last_round(report)
+    keys = report.split_keys(groups)
+    names = _name_last_round(report)
     extra = [_read_settings(group, report.tuned_keys) for group in groups]
     for row, group in zip(extra, groups, strict=True):
         row.update(n=str(group.size), seeds=format_seeds(group))
@@ -123,7 +125,8 @@ def build_client_table(report: Report, groups: list[Group]) -> tuple[Table, list
     keys = split_comparison_keys(list_settings(groups))
     blocks = keys.group_by_condition(list_settings(groups))
     groups = [groups[at] for block in blocks for at in block]
-    rows, names = list_settings(groups), report.names
+    rows = list_settings(groups)
+    names = report.names
     scores = [*map(compute_classification_metrics, groups)]
     rivals = report.split_keys(groups).group_by_condition(rows)
     columns = [Column.from_texts("n", (str(one["examples"]) for one in scores))]
@@ -164,7 +167,8 @@ def build_paper_tables(
     Raises:
         ValueError: An option does not fit the runs.
     """
-    groups, names = report.displayed_groups, report.names
+    groups = report.displayed_groups
+    names = report.names
     results = Results(groups)
     published = [one.result.metric for one in report.published_comparisons]
     published = [key for key in published if key in results.final_values]
@@ -310,7 +314,8 @@ def build_sweep_table(
     pivot_blocks = ComparisonKeys([], [*pivot_keys]).group_by_condition(rows)
     pivots = [rows[block[0]] for block in pivot_blocks]
     levels = [names.format_each_setting(row, pivot_keys) for row in pivots]
-    columns, notes = list[Column](), list[str]()
+    columns = list[Column]()
+    notes = list[str]()
     for measure in measures:
         whole = build_result_column(
             choose_measure_unit(results, measure, measures, names),

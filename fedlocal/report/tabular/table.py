@@ -254,7 +254,9 @@ def _format_group_headers(columns: Sequence[Column]) -> list[str]:
     """Return the lines above the columns' own headings: a row and its rules for each level."""
     lines = list[str]()
     for depth in range(1, len(columns[-1].path)):
-        cells, rules, end = list[str](), list[str](), 0
+        cells = list[str]()
+        rules = list[str]()
+        end = 0
         for path, some in groupby(columns, lambda column, end=depth: column.path[:end]):
             end += (count := len([*some]))
             if path:
@@ -268,7 +270,8 @@ def _format_group_headers(columns: Sequence[Column]) -> list[str]:
 
 def _format_latex_heading(column: Column) -> str:
     """Return a column's own heading, split at commas and wrapped if it is wider than its cells."""
-    heading, width = column.path[-1] if column.path else column.heading, _measure_column(column)
+    heading = column.path[-1] if column.path else column.heading
+    width = _measure_column(column)
     parts = heading.split(", ") if len(heading) > width else [heading]
     wrapper = TextWrapper(width, break_long_words=False, break_on_hyphens=False)
     lines = [line for part in parts for line in wrapper.wrap(part)]

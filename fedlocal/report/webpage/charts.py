@@ -89,7 +89,8 @@ def describe_line(styles: FigureStyles, style: LineStyle) -> dict[str, Any]:
 
 def render_chart(layout: PlotLayout) -> Chart:
     """Render a plot as a chart whose panels share their axes and zoom."""
-    plot, titles = layout.plot, layout.styles.panels
+    plot = layout.plot
+    titles = layout.styles.panels
     # A logarithmic axis cannot show a band's edge below 0.
     values = (x for line in layout.lines for x in line.curve.series.mean if isfinite(x))
     floor = min(values) / 10 if layout.is_log_y else -inf
@@ -136,7 +137,8 @@ def _lay_out_panels(
 
 def _build_traces(line: PlotLine, styles: FigureStyles, floor: float) -> list[dict[str, Any]]:
     """Return the traces of a line: its band above `floor`, if any, its mean, and any cross."""
-    series, entry = line.curve.series, describe_line(styles, line.style)
+    series = line.curve.series
+    entry = describe_line(styles, line.style)
     indices = np.linspace(0, len(series.x) - 1, min(len(series.x), MAX_POINTS)).round().astype(int)
     x, mean = np.array([series.x, series.mean])[:, indices]
     curve = build_trace(

@@ -87,7 +87,7 @@ def write_html_report(report: Report, path: Path) -> None:
         answer=report.has_stated_target and build_answer(report),
         image=b64encode(image.getvalue()).decode(),
         results=build_group_table(report).add_notes(report.run_table_notes),
-        chosen=report.tuning and build_chosen_table(report),
+        chosen=report.tuned_keys and build_chosen_table(report),
         published=published and build_published_table(published, names),
         curves=build_curve_section(report),
         costs=build_cost_tables(report),
