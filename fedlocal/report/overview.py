@@ -1,4 +1,4 @@
-"""What the terminal shows of a whole report, with the command of its fastest configuration."""
+"""Print a whole report on the terminal, with the command of its fastest configuration."""
 
 import re
 from collections.abc import Mapping

@@ -59,7 +59,7 @@ class Entry(NamedTuple):
 
     @property
     def can_win(self) -> bool:
-        """Whether all runs have finished, and have a time to the target."""
+        """True if all runs have finished, and have a time to the target."""
         return self.seconds.is_rankable and isfinite(self.seconds.mean)
 
 

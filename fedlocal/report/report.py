@@ -113,7 +113,7 @@ class Report:
 
     @property
     def has_stated_target(self) -> bool:
-        """Whether the user has set the target, which then ranks the configurations."""
+        """True if the user has set the target, which then ranks the configurations."""
         return self.target is not None and self.target_reason != AUTOMATIC_TARGET
 
     @cached_property

@@ -49,7 +49,7 @@ def has_measured_seconds(run: FinishedRun) -> bool:
     """Return whether a run's `sim_seconds` are the real arrival times of asynchronous updates."""
     if run.get_setting("runtime.arrivals") == "real" or run.get_setting("clock") == "arrivals":
         return True
-    # Of the built-in clocks, a stored order has a digest.
+    # A stored order of arrivals is the only built-in clock with a digest.
     settings = _read_recorded_settings(run)
     return settings.get("clock") == "built-in" and "clock.digest" in settings
 

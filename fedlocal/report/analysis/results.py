@@ -31,7 +31,7 @@ CLIENT_ACCURACY_METRICS = [f"client_accuracy_{x}" for x in ("mean", "std", "wors
 
 
 class Measure(NamedTuple):
-    """What a column shows: a final value, or with a target one of the `TARGET_COSTS`."""
+    """The quantity in a column: a final value, or with a target one of the `TARGET_COSTS`."""
 
     name: str
     target: Target | None = None

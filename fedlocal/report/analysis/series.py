@@ -85,7 +85,7 @@ class Series(NamedTuple):
 
     @property
     def has_band(self) -> bool:
-        """Whether to draw the deviations, which for a diverged curve cover the plot."""
+        """True if the deviations are drawn; those of a diverged curve would cover the plot."""
         return bool(self.deviation) and not self.has_diverged
 
     def compute_band_edges(self) -> tuple[list[float], list[float]]:

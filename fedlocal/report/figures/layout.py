@@ -30,7 +30,7 @@ class Curve(NamedTuple):
 
 
 class Plot(NamedTuple):
-    """What a figure shows.
+    """The curves, axes and caption of a figure.
 
     Attributes:
         curves: All lines; their settings have the same keys.
