@@ -1,4 +1,4 @@
-"""The generated page of keys has every key, default and comment of conf/."""
+"""The generated lists on the page of settings have every key, default and comment of conf/."""
 
 import html
 import re
@@ -23,8 +23,11 @@ INSTRUCTIONS = ("defaults", "_partial_", "_convert_", "_recursive_")
 @pytest.fixture(scope="module")
 def sections():
     """The text of each option, by its path in conf/, and all other text under "config"."""
+    source = (ROOT / "docs/reference/settings.md").read_text()
     with patch.object(sys, "path", [str(ROOT / "docs/contributing/site"), *sys.path]):
-        page = import_module("keys_page").insert_keys((ROOT / "docs/reference/keys.md").read_text())
+        page = import_module("keys_page").insert_keys(source)
+    # The written part of the page must not stand in for a missing key or comment.
+    page = page.removeprefix(source[: source.index("<!-- keys -->")])
     found = {"config": ""}
     for part in re.split(r"^(?=##)", html.unescape(page), flags=re.M):
         option = re.match(r"### `(\S+)`", part)

@@ -65,7 +65,7 @@ def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
         page.meta["search"] = {"exclude": True}
     if path.startswith("api/"):
         markdown = expanded(markdown)
-    if path == "reference/keys.md":
+    if path == "reference/settings.md":
         markdown = insert_keys(markdown)
         # The search ranks long sections low, and so would hide a key behind its mentions.
         page.meta["search"] = {"boost": 2}

@@ -1,4 +1,4 @@
-"""Generate the lists of `docs/reference/keys.md` from the files of `conf/`."""
+"""Generate the lists of keys in `docs/reference/settings.md` from the files of `conf/`."""
 
 import posixpath
 import re
