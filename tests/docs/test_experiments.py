@@ -135,21 +135,33 @@ def test_a_ratio_of_constant_bytes_is_exact(build):
         ([20, 101, 179], None, "yes"),
     ],
 )
-def test_a_dagger_agrees_with_the_finding(build, higher, margin, verdict):
-    lower = [10, 50, 90]
-    summarize = import_module("seed_values").summarize_seeds
-    rows = [pd.DataFrame([summarize(pd.Series(one))], ["loss"]) for one in (lower, higher)]
-    finding = import_module("experiment").Finding("", "loss", {}, {}, margin=margin)
-    experiment = build.Experiment("", "", ("loss",), (finding,))
-    lines = build._table(experiment, [{"strategy": one} for one in "ab"], rows).splitlines()
-    assert judge(lower, higher, margin=margin).verdict == verdict
-    assert "**50" in lines[2] and ("†" in lines[3]) == (verdict == "undecided")
+def test_a_ratio_and_a_difference_have_their_own_intervals(build, higher, margin, verdict):
+    assert judge([10, 50, 90], higher, margin=margin).verdict == verdict
 
 
-def read_rows(name: str) -> list[list[str]]:
-    """Return the cells of all rows of a page's tables."""
-    lines = (FOLDER / f"{name}.md").read_text().splitlines()
-    return [line[2:-2].split(" | ") for line in lines if line.startswith("| ")]
+def read_rows(text: str) -> list[list[str]]:
+    """Return the cells of all rows of a text's tables."""
+    return [line[2:-2].split(" | ") for line in text.splitlines() if line.startswith("| ")]
+
+
+def read_part(build: ModuleType, name: str) -> str:
+    """Return the generated part of an experiment, as its page has it."""
+    page = build.EXPERIMENTS[name].page or name
+    parts = build.PART.finditer((FOLDER / f"{page}.md").read_text())
+    (part,) = (found[0] for found in parts if (found[2] or page) == name)
+    return part
+
+
+def test_each_stored_table_is_linked(build: ModuleType) -> None:
+    for path in FOLDER.glob("results/*.csv"):
+        assert f"](results/{path.name})" in read_part(build, path.stem)
+    linked = re.findall(r"\]\((\S+\.csv)\)", (FOLDER / "drift_by_depth.md").read_text())
+    assert {FOLDER / link for link in linked} == {*FOLDER.glob("drift_study/runs/*.csv")}
+
+
+def test_the_index_explains_the_columns_of_the_stored_tables(build: ModuleType) -> None:
+    explained = (FOLDER / "index.md").read_text().partition("## Stored tables")[2]
+    assert all(f"`{column}`" in explained for column in import_module("result_table").NUMBERS)
 
 
 def test_each_claim_has_a_short_caveat_and_findings_that_its_page_shows(build: ModuleType) -> None:
@@ -161,18 +173,13 @@ def test_each_claim_has_a_short_caveat_and_findings_that_its_page_shows(build: M
 
 def test_the_index_agrees_with_the_pages(build: ModuleType) -> None:
     claims = import_module("claims")
-    index = {link: cells for link, *cells in read_rows("index")}
+    index = {link: cells for link, *cells in read_rows((FOLDER / "index.md").read_text())}
     for claim in (claim for claim in claims.CLAIMS if build.has_results(claim.experiment)):
         verdict, comparison, caveat = index[claims.link_claim(claim)]
         assert not re.search(r"\d to -?\d", comparison), "intervals belong on the page"
-        rows = read_rows(build.EXPERIMENTS[claim.experiment].page or claim.experiment)
-        (place,) = (place for place, row in enumerate(rows) if row[0] == claim.text)
-        assert rows[place][2:] == [verdict, caveat]
-        header = max(above for above in range(place) if rows[above][0] == "finding")
-        # A line of dashes follows the header.
-        cited = [rows[header + 1 + int(number)] for number in re.findall(r"\d+", rows[place][1])]
-        assert {row[0] for row in cited} == {finding.text for finding in claim.findings}
-        verdicts = {row[-1] for row in cited} or {"not testable here"}
+        assert caveat == claim.caveat
+        shown = {row[0]: row[-1] for row in read_rows(read_part(build, claim.experiment))}
+        verdicts = {shown[finding.text] for finding in claim.findings} or {"not testable here"}
         assert verdict in verdicts and (verdict != "yes" or verdicts == {"yes"}), claim.text
         assert verdict == "**no**" or "**no**" not in verdicts, claim.text
 
@@ -268,7 +275,7 @@ def test_runs_of_another_command_are_refused(build):
 
 def others(build, again, known):
     """The settings whose ends are not those of the results, up to the spread over seeds."""
-    keys = [*build.settings_of(known), "metric"]
+    keys = [*import_module("result_table").settings_of(known), "metric"]
     means = build.last_points(again).set_index(keys)["mean"]
     ends = build.last_points(known).set_index(keys).loc[means.index]
     allowed = 3 * ends.deviation + 0.01 * ends["mean"].abs()
@@ -284,14 +291,12 @@ def test_other_results_are_noticed(build):
 
 
 @pytest.mark.extended
-def test_a_column_of_theory_has_no_best_row(build):
+def test_the_figure_of_the_theory_has_the_speedups_of_the_bound(build):
     results = build.chosen("stich_speedup", build.read("stich_speedup"))
-    table = build.table(build.EXPERIMENTS["stich_speedup"], results)
-    *_, measured, theory, _, _, _ = zip(
-        *(row.split("|") for row in table.splitlines() if "|" in row), strict=True
-    )
-    assert "speed up in theory" in theory[0]
-    assert "**" in "".join(measured) and "**" not in "".join(theory)
+    shown = results[results.metric == build.EXPERIMENTS["stich_speedup"].also]
+    theory = shown.query("batch_size == '1'").set_index(["K", "H"])["mean"]
+    assert theory["1", "1"] == pytest.approx(1)
+    assert theory["4", "256"] == pytest.approx(0.091, abs=5e-4)
 
 
 @pytest.mark.slow  # minutes each

@@ -65,15 +65,18 @@ def test_the_readme_has_the_losses_of_three_ideas():
     table = re.findall(
         r"^\| (.+) \| ([\d.]+) \| (0\.\d+) \| (0\.\d+) \|$", (ROOT / "README.md").read_text(), re.M
     )
-    finding = (DOCS / "evidence/findings/three_ideas.md").read_text()
+    with open(DOCS / "evidence/findings/results/three_ideas_two_bit.csv", newline="") as file:
+        # The last row of a curve replaces the earlier ones.
+        ends = {
+            (row["name"], row["redundancy"], row["metric"]): float(row["mean"])
+            for row in csv.DictReader(file)
+            if (row["K"], row["H"], row["partition.alpha"]) == ("8", "20", "0.1")
+        }
     assert len(table) == 4
-    sent = re.search(r"VRL-SGD's MB\. \| ([\d.]+) and ([\d.]+)", finding).groups()
     for name, megabytes, *losses in table:
-        assert float(megabytes) == round(float(sent["Two-bit" not in name]), 1)
+        assert float(megabytes) == round(ends[name, "0", "megabytes"], 1)
         for redundancy, loss in zip(("0", "0.25"), losses, strict=True):
-            row = re.search(rf"^\| +{redundancy} \| +8 \| {name} .*", finding, re.M)[0]
-            mean = re.findall(r"([\d.]+) ±", row)[2]
-            assert float(loss) == pytest.approx(float(mean), abs=5.5e-4)
+            assert float(loss) == round(ends[name, redundancy, "train_loss"], 3)
 
 
 def test_the_menu_follows_the_folders():

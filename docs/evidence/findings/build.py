@@ -14,31 +14,15 @@ import sys
 from pathlib import Path
 
 import pandas as pd
-from claims import format_table, tabulate_claims, tabulate_index
-from crossed import crossed_table
-from drawing import draw, figures, label_of, split_across
+from claims import format_table, tabulate_index
+from drawing import draw, figures, label_of
 from drift_study.tables import PARTS as STUDY_PARTS
-from experiment import Experiment
 from findings import EXPERIMENTS
-from means_table import build_table_from_means
-from result_table import (
-    HERE,
-    chosen,
-    collect,
-    has_results,
-    judge_findings,
-    last_points,
-    read,
-    settings_of,
-)
-from seed_values import read_sample
-from tuning import ranks
+from result_table import HERE, chosen, collect, has_results, judge_findings, last_points, read
 from verdicts import describe_criterion, format_value
 
 from fedlocal.report.analysis.series import COSTS
 from fedlocal.report.names import get_metric_label
-from fedlocal.report.tabular.results import UNRANKED_COLUMNS
-from fedlocal.report.tabular.table import to_markdown
 
 # The marker names the experiment, unless the page has the same name.
 PART = re.compile(r"(<!-- results (?:(\w+) )?-->\n).*?(?=<!-- end -->)", re.DOTALL)
@@ -48,7 +32,6 @@ PAGES = [*dict.fromkeys(one.page or name for name, one in EXPERIMENTS.items()), 
 def part(name: str, results: pd.DataFrame) -> str:
     """Return the generated part of a page from all results of its experiment."""
     experiment, best = EXPERIMENTS[name], chosen(name, results)
-    tabled = ranking if experiment.ranks else crossed if experiment.across else table
     *first, last = (shlex.join(command) for command in commands(name))
     by = " and ".join(experiment.across) or label_of(experiment.x)
     return "\n".join([
@@ -62,10 +45,9 @@ def part(name: str, results: pd.DataFrame) -> str:
             f"![{get_metric_label(experiment.y)} by {COSTS[cost]}](figures/{name}_{cost}.svg)\n"
             for cost in experiment.against
         ),
-        experiment.caption.format(results.seeds.max()) + "\n",
-        tabled(experiment, best),
+        f"Means over {results.seeds.max()} seeds, from the [stored table](results/{name}.csv):\n",
+        *([experiment.tabulate(last_points(best))] if experiment.tabulate else []),
         *tabulate_findings(name, results),
-        *tabulate_claims(name),
         "",
     ])  # fmt: skip
 
@@ -80,63 +62,6 @@ def commands(name: str) -> list[list[str]]:
     return [["fedlocal", chosen, *given[:1], *experiment.before.split()], *sweeps]
 
 
-def table(experiment: Experiment, results: pd.DataFrame) -> str:
-    """Return the table of all settings."""
-    if experiment.tabulate:
-        return experiment.tabulate(last_points(results))
-    keys = settings_of(results)
-    ends = list(last_points(results).groupby(keys, sort=False))
-    rows = [end.set_index("metric") for _, end in ends]
-    settings = [
-        dict(zip(keys, values, strict=True)) | _tuned(experiment, row)
-        for (values, _), row in zip(ends, rows, strict=True)
-    ]
-    for one, row in zip(settings, rows, strict=True):
-        if row["mean"].get("at_edge"):
-            one[experiment.tuned] += " §"
-    return _table(experiment, settings, rows)
-
-
-def crossed(experiment: Experiment, results: pd.DataFrame) -> str:
-    """Return the table with a column for each value of some settings."""
-    return crossed_table(*split_across(experiment, results), experiment.y)
-
-
-def ranking(experiment: Experiment, results: pd.DataFrame) -> str:
-    """Return a table for each value of x, the best strategy first."""
-    texts = []
-    for value, these in results.groupby(experiment.x, sort=False):
-        scores = these[these.metric == experiment.y]
-        # The default algorithm orders ties differently on each processor.
-        scores = scores.sort_values("mean", ascending=False, kind="stable")
-        places = ranks(scores["mean"], scores.deviation / scores.seeds**0.5)
-        rows = [these[these.strategy == name].set_index("metric") for name in scores.strategy]
-        settings = [
-            {"rank": place, "strategy": name} | _tuned(experiment, row)
-            for place, name, row in zip(places, scores.strategy, rows, strict=True)
-        ]
-        texts.append(f"\n`{experiment.x}={value}`:\n\n{_table(experiment, settings, rows)}")
-    return "\n".join(texts)
-
-
-def _tuned(experiment: Experiment, row: pd.DataFrame) -> dict[str, str]:
-    """Return the best value of the setting that is tuned, if one is."""
-    key = experiment.tuned
-    return {key: format_value(row["mean"][key])} if key else {}
-
-
-def _table(experiment: Experiment, settings: list[dict[str, str]], rows: list[pd.DataFrame]) -> str:
-    """Return a table in Markdown; each of the rows has its metrics as index."""
-    # A dagger rests on the same interval as the findings on its metric.
-    ratios = {finding.metric for finding in experiment.findings if finding.margin is None}
-    values = {
-        metric: [read_sample(row.loc[metric], metric in ratios) for row in rows]
-        for metric in experiment.columns
-    }
-    unranked = (*experiment.unmeasured, *UNRANKED_COLUMNS)
-    return to_markdown(build_table_from_means(settings, values, unranked, experiment.compared))
-
-
 def tabulate_findings(name: str, results: pd.DataFrame) -> list[str]:
     """Return the lines of the table of an experiment's findings."""
     findings = EXPERIMENTS[name].findings
@@ -145,7 +70,7 @@ def tabulate_findings(name: str, results: pd.DataFrame) -> list[str]:
         means = f"{format_value(outcome.lower)} and {format_value(outcome.higher)}"
         row = {"finding": finding.text, "means": means}
         if outcome.interval:
-            row |= {"criterion": describe_criterion(finding), "95 % interval": outcome.interval}
+            row["95 % interval"] = f"{finding.quantity} {outcome.interval}"
         rows.append(row | {"holds" if outcome.interval else "holds for the means": outcome.verdict})
     return format_table([*rows[0]], (row.values() for row in rows))
 

@@ -1,4 +1,4 @@
-"""The verdicts on the papers' claims, for the index and for the page of each experiment."""
+"""The verdicts on the papers' claims, for the index."""
 
 from collections.abc import Iterable, Sequence
 from math import isnan
@@ -22,28 +22,9 @@ def tabulate_index() -> str:
     return "\n".join(lines)
 
 
-def tabulate_claims(name: str) -> list[str]:
-    """Return the lines that follow an experiment's findings; none if it tests no claim."""
-    rows = [
-        (claim.text, list_rows(claim), judge_claim(claim)[0], claim.caveat)
-        for claim in CLAIMS
-        if claim.experiment == name
-    ]
-    if not rows:
-        return []
-    return ["", *format_table(("claim", "rows above", "holds here", "main caveat"), rows)]
-
-
 def link_claim(claim: Claim) -> str:
     """Return the text of a claim as a link to its page."""
     return f"[{claim.text}]({PAIRED_EXPERIMENTS[claim.experiment].page or claim.experiment}.md)"
-
-
-def list_rows(claim: Claim) -> str:
-    """Return the positions of a claim's findings in the table of its experiment."""
-    findings = PAIRED_EXPERIMENTS[claim.experiment].findings
-    positions = sorted(findings.index(finding) + 1 for finding in claim.findings)
-    return ", ".join(map(str, positions)) or "none"
 
 
 def judge_claim(claim: Claim) -> tuple[str, str]:
@@ -68,4 +49,5 @@ def summarize_outcome(finding: Finding, outcome: Outcome) -> str:
 
 def format_table(header: Sequence[str], rows: Iterable[Iterable[str]]) -> list[str]:
     """Return the lines of a table in Markdown."""
-    return [f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows)]
+    first, *rest = (f"| {' | '.join(cells)} |" for cells in (header, *rows))
+    return [first, "|---" * len(header) + "|", *rest]

@@ -1,32 +1,11 @@
-"""Tables and figures with a column and a panel for each value of some settings."""
+"""Figures with a panel for each value of some settings."""
 
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
-from means_table import build_table_from_means
 
 from fedlocal.report.names import get_metric_label
-from fedlocal.report.tabular.table import to_markdown
-
-
-def crossed_table(ends: pd.DataFrame, rows: list[str], columns: list[str], metric: str) -> str:
-    """Return a table in Markdown of a metric at the end of the runs.
-
-    Args:
-        ends: The last row of each setting and metric.
-        rows: Settings whose values have a row each.
-        columns: Settings whose values have a column each.
-        metric: Shown metric.
-    """
-    shown = ends[ends.metric == metric]
-    settings = shown[rows].drop_duplicates()
-    values = {}
-    for found, part in shown.groupby(columns, sort=False):
-        part = settings.merge(part, how="left", on=rows)
-        name = f"{get_metric_label(metric)}, {', '.join(found)}"
-        values[name] = list(zip(part["mean"], part.deviation, part.seeds, strict=True))
-    return to_markdown(build_table_from_means(settings.to_dict("records"), values))
 
 
 def draw_crossed(

@@ -1,4 +1,4 @@
-"""Types that describe an experiment: its figures, its table and what the paper states."""
+"""Types that describe an experiment: its figures, its metrics and what the paper states."""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -48,13 +48,18 @@ class Finding(NamedTuple):
     is_testable: bool = True
 
     @property
+    def quantity(self) -> str:
+        """The name of the comparison between the two sides."""
+        return "ratio" if self.margin is None else "difference"
+
+    @property
     def limit(self) -> float:
         """The largest ratio or difference with which the finding holds."""
         return self.factor if self.margin is None else self.margin
 
 
 class Claim(NamedTuple):
-    """A row of the index, which the page of its experiment repeats.
+    """A row of the index.
 
     Attributes:
         text: The claim in words.
@@ -76,37 +81,32 @@ class Experiment(NamedTuple):
     Attributes:
         x: Axis of the figure, as of `fedlocal-report --x`.
         y: Its metric.
-        columns: Metrics of the table.
+        metrics: Metrics of the runs that the results store.
         findings: Statements of the paper that are compared with the runs.
         also: Metric of a second figure.
-        against: Costs among the columns, each the axis of a further figure of y.
+        against: Costs among the metrics, each the axis of a further figure of y.
         panel: Setting of the figure's panels; None for a single panel.
-        kept: Further metrics that the results have.
         tuned: Setting of which each combination of the others gets its best value.
         tuned_by: Metric that chooses it.
         derive: Function that adds metrics to the results.
-        ranks: Whether the page ranks the strategies for each value of x, by y.
-        across: Two settings whose values have a column each in the table and a panel in the figure.
+        ranks: Whether the figure ranks the strategies for each value of x, by y.
+        across: Two settings whose values have a panel each in the figure.
         arguments: Arguments of the command besides the name of the experiment.
         before: Arguments of a run that comes before it, besides those of the data.
         sweeps: Further settings of each sweep, where one command cannot have all.
-        unmeasured: Columns of the table that have no best row, such as those from theory.
-        compared: Settings whose values compete in the table, as with `fedlocal-report --compare`.
         page: Name of its page, which other experiments may share; empty for a page of its own name.
         measures: Further metrics, each with the function that computes it.
-        caption: Line above the table, with a field for the number of seeds.
         draw: Function that draws the figure from the results, in place of the usual curves.
-        tabulate: Function that formats the ends of the curves, in place of the usual table.
+        tabulate: Function that formats the ends of the curves, if the page needs a table of them.
     """
 
     x: str
     y: str
-    columns: tuple[str, ...]
+    metrics: tuple[str, ...]
     findings: tuple[Finding, ...] = ()
     also: str = ""
     against: tuple[str, ...] = ()
     panel: str | None = None
-    kept: tuple[str, ...] = ()
     tuned: str = ""
     tuned_by: str = "validation_accuracy"
     derive: Callable[[pd.DataFrame], pd.DataFrame] | None = None
@@ -115,10 +115,7 @@ class Experiment(NamedTuple):
     arguments: str = ""
     before: str = ""
     sweeps: tuple[str, ...] = ("",)
-    unmeasured: tuple[str, ...] = ()
-    compared: tuple[str, ...] = ()
     page: str = ""
     measures: tuple[tuple[str, Measure], ...] = ()
-    caption: str = "Means and deviations over {} seeds, at the end of the runs:"
     draw: Callable[[pd.DataFrame, Path], None] | None = None
     tabulate: Callable[[pd.DataFrame], str] | None = None

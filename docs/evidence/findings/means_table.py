@@ -6,43 +6,29 @@ from fedlocal.report.analysis.results import get_metric_direction
 from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.names import DEFAULT_NAMES
 from fedlocal.report.selection.conditions import split_comparison_keys
-from fedlocal.report.selection.groups import Caveat
 from fedlocal.report.tabular.columns import UNITS, build_result_column, choose_unit
 from fedlocal.report.tabular.table import Cell, Column, Table
 
 
 def build_table_from_means(
     settings: Sequence[Mapping[str, str]],
-    results: Mapping[str, Sequence[tuple[float, ...] | MetricSample]],
-    unranked: Sequence[str] = (),
-    compared_keys: Sequence[str] = (),
+    results: Mapping[str, Sequence[tuple[float, ...]]],
 ) -> Table:
     """Build a table of "mean ± deviation" from stored statistics, the best in bold.
 
     Args:
         settings: Values of the settings in each row.
-        results: For each metric, a tuple per row: (mean, deviation), (mean, deviation, seed
-            count), or a sample with the value of each seed.
-        unranked: Metrics in which no value is marked as the best, such as theoretical predictions.
-        compared_keys: Settings that identify a method; see `split_comparison_keys`.
+        results: For each metric, a tuple per row: (mean, deviation) or (mean, deviation, seeds).
     """
     rows = [dict(row) for row in settings]
-    blocks = split_comparison_keys(rows, compared_keys).group_by_condition(rows)
+    blocks = split_comparison_keys(rows, ()).group_by_condition(rows)
     samples = {key: [MetricSample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
-    signs = {key: 0 if key in unranked else get_metric_direction(key) for key in samples}
+    signs = {key: get_metric_direction(key) for key in samples}
     columns = [
         build_result_column(
             choose_unit(key, some, DEFAULT_NAMES), some, signs[key], blocks, key in UNITS
         )
         for key, some in samples.items()
     ]
-    table = Table(
-        [Column(key, [_parse_cell(row[key]) for row in rows]) for key in rows[0]], columns
-    )
+    table = Table([Column(key, [Cell(row[key]) for row in rows]) for key in rows[0]], columns)
     return table.add_notes(table.explain_marks())
-
-
-def _parse_cell(text: str) -> Cell:
-    """Return the cell of a setting, whose text may end with the mark of a grid's edge."""
-    value, _, mark = text.rpartition(" ")
-    return Cell(value, mark) if mark == Caveat.GRID_EDGE.mark else Cell(text)

@@ -45,7 +45,7 @@ def collect(folder: Path) -> pd.DataFrame:
     runs = read_runs([folder])
     groups = [group._replace(settings={**group.all_settings}) for group in group_runs(runs)]
     measured = {*list_logged_metrics(groups), *COSTS, *TO_TARGET} - {experiment.tuned}
-    wanted = dict.fromkeys([*experiment.columns, *experiment.kept, experiment.also])
+    wanted = dict.fromkeys([*experiment.metrics, experiment.also])
     metrics = [metric for metric in wanted if metric in measured]
     # The same data may have another place on each machine.
     places = {argument.partition("=")[0] for argument in experiment.arguments.split()}

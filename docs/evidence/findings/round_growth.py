@@ -6,11 +6,13 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
+from means_table import build_table_from_means
 from seed_values import parse_seeds, summarize_seeds
 
 from fedlocal.report.figures.drawing import set_scale_and_ticks, set_x_ticks_at_values
 from fedlocal.report.figures.styles import COLORS
 from fedlocal.report.names import DEFAULT_NAMES
+from fedlocal.report.tabular.table import to_markdown
 
 # A period keeps the error if that is at most this multiple of the synchronous error.
 TOLERANCE = 2
@@ -63,6 +65,16 @@ def derive_growth(results: pd.DataFrame, root: str, bounds: Mapping[str, float])
             for metric, x, values in points
         ]
     return pd.DataFrame(rows)
+
+
+def tabulate_exponents(ends: pd.DataFrame) -> str:
+    """Return a table of each method's exponent at each tolerance."""
+    settings = ends[["strategy"]].drop_duplicates().to_dict("records")
+    exponents = {
+        metric: list(ends[ends.metric == metric][["mean", "deviation"]].itertuples(index=False))
+        for metric in EXPONENTS
+    }
+    return to_markdown(build_table_from_means(settings, exponents))
 
 
 def draw_growth(results: pd.DataFrame, path: Path, label: str, steps: int | None = None) -> None:

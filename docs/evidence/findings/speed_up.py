@@ -25,8 +25,10 @@ def with_speed_up(results: pd.DataFrame) -> pd.DataFrame:
         measured = alone / (row["mean"] * compute_step_time(*setting, rho))
         deviation = measured * row.deviation / row["mean"]
         rows.append({**row, "metric": name, "mean": measured, "deviation": deviation})
-        theory = float(f"{theoretical(*setting, error, rho):.2g}")
-        rows.append({**row, "metric": f"{name}_in_theory", "mean": theory, "deviation": 0.0})
+    for _, row in steps.iterrows():
+        setting = int(row.K), int(row.H), int(row.batch_size)
+        theory = theoretical(*setting, error, RHOS[""])
+        rows.append({**row, "metric": "speed_up_in_theory", "mean": theory, "deviation": 0.0})
     return pd.concat([results, pd.DataFrame(rows)], ignore_index=True)
 
 

@@ -39,23 +39,6 @@ def at_best(
     return pd.concat([chosen, values, edges], ignore_index=True).drop(columns=key)
 
 
-def ranks(means: pd.Series, errors: pd.Series) -> list[str]:
-    """Return the rank of each method, and those that its standard error leaves open.
-
-    A method is certainly better than another one if the intervals of one standard error to either
-    side do not meet.
-
-    >>> ranks(pd.Series([0.9, 0.89, 0.5]), pd.Series([0.01, 0.01, 0.01]))
-    ['1 (1 to 2)', '2 (1 to 2)', '3']
-    """
-    low, high = means - errors, means + errors
-    texts = []
-    for rank, least, most in zip(means.rank(ascending=False, method="min"), low, high, strict=True):
-        first, last = 1 + int((low > most).sum()), len(means) - int((high < least).sum())
-        texts.append(f"{rank:.0f}" + (f" ({first} to {last})" if last > first else ""))
-    return texts
-
-
 def draw_ranking(results: pd.DataFrame, metric: str, panel: str, path: Path) -> None:
     """Draw the methods from best to worst, with their standard errors; a panel for each setting."""
     from matplotlib import rc_context

@@ -84,8 +84,7 @@ def combine_verdicts(outcomes: Sequence[Outcome]) -> str:
 
 def describe_criterion(finding: Finding) -> str:
     """Return what the whole interval of a finding must satisfy."""
-    quantity = "ratio" if finding.margin is None else "difference"
-    return f"{quantity} ≤ {format_value(finding.limit)}"
+    return f"{finding.quantity} ≤ {format_value(finding.limit)}"
 
 
 def format_value(value: float) -> str:

@@ -21,40 +21,27 @@ PAIRS = (
 _read_records = cache(read_records)
 
 
-def find_tuned_setting(task: str, method: str) -> tuple[Setting, set[str]]:
-    """Return the best setting of the stored runs, and its fields that are at an edge."""
+def find_tuned_setting(task: str, method: str) -> Setting:
+    """Return the best setting of the stored runs."""
     records = _read_records(task)
-    return protocol.tune_method(
+    setting, _ = protocol.tune_method(
         METHODS[method], lambda one, seed: records[Key(method, one, seed)].validation_accuracy
     )
+    return setting
 
 
 def read_reported_runs(task: str, method: str, is_tuned: bool) -> pd.DataFrame:
     """Return the records of the reported seeds, at the tuned or the common setting."""
     common = protocol.get_common_setting(METHODS[method])
-    setting = find_tuned_setting(task, method)[0] if is_tuned else common
+    setting = find_tuned_setting(task, method) if is_tuned else common
     records = [_read_records(task)[Key(method, setting, seed)] for seed in REPORTED_SEEDS]
     return pd.DataFrame(records, index=REPORTED_SEEDS)
-
-
-def tabulate_methods(format_cell: Callable[[str, str], str]) -> str:
-    """Return a table with a row for each task and a column for each method."""
-    header = ["task", *(method.label for method in METHODS.values())]
-    rows = [[TASKS[task].label, *(format_cell(task, one) for one in METHODS)] for task in TASKS]
-    return "\n".join(format_table(header, rows))
 
 
 def format_accuracy(task: str, method: str, is_tuned: bool) -> str:
     """Return the mean test accuracy in percent, with its deviation."""
     percent = 100 * read_reported_runs(task, method, is_tuned).test_accuracy
     return f"{percent.mean():.1f} ± {percent.std():.1f}"
-
-
-def format_tuned_setting(task: str, method: str) -> str:
-    """Return the learning rate and any threshold, with marks at the edges of their grids."""
-    setting, edges = find_tuned_setting(task, method)
-    values = setting._asdict().items()
-    return ", ".join(f"{value:g}" + " §" * (name in edges) for name, value in values if value)
 
 
 def format_difference(task: str, pair: tuple[str, str], is_tuned: bool) -> str:
@@ -66,15 +53,17 @@ def format_difference(task: str, pair: tuple[str, str], is_tuned: bool) -> str:
 
 
 def tabulate_results(is_tuned: bool) -> str:
-    """Return the accuracies, the paired differences and the runs that diverged."""
-    header = ["task", *(" - ".join(METHODS[one].label for one in pair) for pair in PAIRS)]
+    """Return FedAvg's accuracies, the paired differences and the runs that diverged."""
+    header = ["task", "FedAvg", *(" - ".join(METHODS[one].label for one in pair) for pair in PAIRS)]
     rows = [
-        [TASKS[task].label, *(format_difference(task, pair, is_tuned) for pair in PAIRS)]
+        [
+            TASKS[task].label,
+            format_accuracy(task, "fedavg", is_tuned),
+            *(format_difference(task, pair, is_tuned) for pair in PAIRS),
+        ]
         for task in TASKS
     ]
-    accuracies = tabulate_methods(partial(format_accuracy, is_tuned=is_tuned))
-    differences = "\n".join(format_table(header, rows))
-    return "\n\n".join([accuracies, differences, list_diverged_runs(is_tuned)])
+    return "\n".join([*format_table(header, rows), "", list_diverged_runs(is_tuned)])
 
 
 def list_diverged_runs(is_tuned: bool) -> str:
@@ -117,6 +106,5 @@ def tabulate_costs() -> str:
 PARTS: dict[str, Callable[[], str]] = {
     "common_rate": partial(tabulate_results, is_tuned=False),
     "tuned_rate": partial(tabulate_results, is_tuned=True),
-    "tuned_settings": partial(tabulate_methods, format_tuned_setting),
     "study_costs": tabulate_costs,
 }

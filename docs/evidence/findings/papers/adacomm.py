@@ -43,12 +43,10 @@ EXPERIMENTS = {
     "adacomm_time": Experiment(
         x="seconds",
         y="error",
-        columns=("seconds_to_target", "final_objective", "local_steps"),
-        compared=("strategy", "H"),
+        metrics=("seconds_to_target", "final_objective", "local_steps", "train_objective"),
         findings=(*SOONER.values(), THREEFOLD, *LOWER_FLOOR),
         also="period",
         panel="partition",
-        kept=("train_objective",),
         derive=subtract_minimum,
         sweeps=("", "strategy=local_sgd H=1"),
         measures=(

@@ -43,7 +43,7 @@ EXPERIMENTS = {
     "double_compression": Experiment(
         x="bytes",
         y="test_accuracy",
-        columns=("test_accuracy", "uplink_bytes", "downlink_bytes"),
+        metrics=("test_accuracy", "uplink_bytes", "downlink_bytes"),
         findings=(FEWER_BYTES, *EQUAL_ACCURACY),
         panel="partition",
         arguments=SIX_SEEDS,
@@ -52,7 +52,7 @@ EXPERIMENTS = {
     "compressed_speedup": Experiment(
         x="K",
         y="error",
-        columns=("error", "local_steps"),
+        metrics=("error", "local_steps"),
         findings=SPEEDUP,
         sweeps=("", "strategy=local_sgd strategy.momentum=0"),
         page="double_compression",

@@ -1,18 +1,6 @@
 """Wang, Joshi. Cooperative SGD. https://jmlr.org/papers/v22/20-147.html."""
 
-import pandas as pd
 from experiment import SECONDS, SIX_SEEDS, THREE_SEEDS, Claim, Experiment, Finding, select
-
-from fedlocal.slots.mixing import as_graph, spectral_gap
-
-
-def add_spectral_gap(results: pd.DataFrame) -> pd.DataFrame:
-    """Add the spectral gap of each row's graph over 16 clients as a metric."""
-    rows = results.drop_duplicates(["strategy.graph", "H"])
-    gaps = [float(f"{spectral_gap(as_graph(name), 16):.2g}") for name in rows["strategy.graph"]]
-    added = rows.assign(metric="spectral_gap", mean=gaps, deviation=0.0, values="")
-    return pd.concat([results, added], ignore_index=True)
-
 
 SHORT_PERIOD = Finding(
     "On a ring, H=1 ends with a lower loss than H=20.",
@@ -58,29 +46,28 @@ EXPERIMENTS = {
     "cooperative": Experiment(
         x="H",
         y="train_loss",
-        columns=("spectral_gap", "train_loss", "test_accuracy", "consensus_distance"),
+        metrics=("train_loss", "test_accuracy", "consensus_distance"),
         findings=(SHORT_PERIOD, *DENSE_GRAPHS),
-        derive=add_spectral_gap,
         arguments=f"evaluate.every=1000 {THREE_SEEDS}",
     ),
     "periodic_gossip": Experiment(
         x="H",
         y=SECONDS,
-        columns=(SECONDS, "local_steps"),
+        metrics=(SECONDS, "local_steps"),
         findings=SAVES_TIME,
         arguments=f"goal.stop=true {SIX_SEEDS}",
     ),
     "easgd_alpha": Experiment(
         x="strategy.alpha",
         y="train_loss",
-        columns=("train_loss", "test_accuracy", "consensus_distance"),
+        metrics=("train_loss", "test_accuracy", "consensus_distance"),
         findings=NEIGHBORS,
         arguments=f"partition=iid evaluate.every=100 {SIX_SEEDS}",
     ),
     "easgd_limit": Experiment(
         x="strategy.alpha",
         y="train_loss",
-        columns=("train_loss", "test_accuracy"),
+        metrics=("train_loss", "test_accuracy"),
         findings=PUBLISHED,
         tuned="lr",
         tuned_by="train_loss",

@@ -72,8 +72,7 @@ EXPERIMENTS = {
     "convex_speedup": Experiment(
         x="K",
         y="speedup",
-        columns=("error", "speedup"),
-        unmeasured=("error", "speedup"),
+        metrics=(),
         findings=SPEEDUP,
         derive=derive_speedup,
         sweeps=("K=1 H=128", "K=4 H=64", "K=16 H=32"),
@@ -82,7 +81,7 @@ EXPERIMENTS = {
     "convex_rounds": Experiment(
         x="steps",
         y="error",
-        columns=("error", "round"),
+        metrics=("error", "round"),
         findings=(*FEW_ROUNDS, ONE_ROUND),
         derive=name_periods,
         sweeps=("steps=256 H=1,8,256", "steps=1024 H=1,16,1024", "steps=4096 H=1,32,4096"),
@@ -92,7 +91,7 @@ EXPERIMENTS = {
     "async_speedup": Experiment(
         x="clock.spread",
         y=SECONDS,
-        columns=(SECONDS, "local_steps"),
+        metrics=(SECONDS, "local_steps"),
         findings=(EQUAL_SPEEDS, STRAGGLERS),
         arguments=f"H=16 lr=0.3 {SIX_SEEDS}",
     ),

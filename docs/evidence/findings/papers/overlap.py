@@ -47,12 +47,11 @@ AUTHORS = compare_times(
     select(strategy="local_sgd"),
 )
 TIMES = Experiment(
-    x="lr", y=SECONDS, columns=(SECONDS, "rounds_to_target"), tuned="lr", tuned_by=SECONDS
+    x="lr", y=SECONDS, metrics=(SECONDS, "rounds_to_target"), tuned="lr", tuned_by=SECONDS
 )
 
 EXPERIMENTS = {
     "overlap_time": TIMES._replace(
-        compared=("strategy", "H"),
         findings=(BEATS_SYNCHRONOUS, BEATS_LOCAL, WITHOUT_MOMENTUM, EQUAL_EFFECTIVE_RATES, COCOD),
         sweeps=(
             "",

@@ -64,8 +64,7 @@ EXPERIMENTS = {
     "redundancy": Experiment(
         x="partition.mu",
         y="train_loss",
-        columns=("train_loss", "test_accuracy"),
-        compared=("partition.mu",),
+        metrics=("train_loss", "test_accuracy"),
         findings=(RESIDUAL, FAILURE_WITHOUT_COPIES, FAILURE_WITH_COPIES),
         also="test_accuracy",
         derive=drop_batch_size,
@@ -79,7 +78,7 @@ EXPERIMENTS = {
     "redundancy_progress": Experiment(
         x="local_steps",
         y="train_loss",
-        columns=("train_loss", "test_accuracy"),
+        metrics=("train_loss", "test_accuracy"),
         findings=FASTER,
         panel="partition",
         tuned="lr",
@@ -91,8 +90,7 @@ EXPERIMENTS = {
     "unequal_batches": Experiment(
         x="lr",
         y=SECONDS,
-        columns=(SECONDS, "rounds_to_target"),
-        compared=("batch_size", "strategy.weights"),
+        metrics=(SECONDS, "rounds_to_target"),
         findings=UNEQUAL[28] + UNEQUAL[8],
         panel="partition",
         tuned="lr",

@@ -31,7 +31,7 @@ EXPERIMENTS = {
     "scale_accuracy": Experiment(
         x="K",
         y="test_accuracy",
-        columns=("test_accuracy", "train_loss", "round", "sim_seconds"),
+        metrics=("test_accuracy", "train_loss", "round", "sim_seconds"),
         findings=(*LOCAL_STEPS.values(), *SLOW_MOMENTUM.values()),
         arguments="dataset.root=DIR",
         sweeps=("", "strategy=slowmo H=16"),

@@ -69,8 +69,7 @@ EXPERIMENTS = {
     "gossip_bytes": Experiment(
         x="method",
         y=BYTES,
-        columns=(BYTES, "rounds_to_target", "test_accuracy"),
-        compared=("strategy", "uplink"),
+        metrics=(BYTES, "rounds_to_target", "test_accuracy"),
         findings=(BEATS_GOSSIP, BEATS_CHOCO, EQUAL_COMPRESSORS, TRIGGER_TO_TARGET),
         tuned="lr",
         tuned_by=BYTES,
@@ -85,8 +84,7 @@ EXPERIMENTS = {
     "trigger_bytes": Experiment(
         x="bytes",
         y="test_accuracy",
-        columns=("megabytes", "test_accuracy", "train_loss"),
-        compared=("strategy.threshold", "H"),
+        metrics=("megabytes", "test_accuracy", "train_loss"),
         findings=(
             *compare_with_always_sending("A threshold of 100", threshold=100, period=5),
             *TRIGGER,

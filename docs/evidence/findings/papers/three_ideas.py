@@ -4,20 +4,15 @@ from pathlib import Path
 
 import pandas as pd
 from experiment import Experiment, Finding, select
-from means_table import build_table_from_means
 from measures import measure_megabytes
-from seed_values import read_sample
 
 from fedlocal.report.analysis.series import Series
 from fedlocal.report.figures.drawing import draw_panels
 from fedlocal.report.figures.layout import Curve, Plot
 from fedlocal.report.figures.styles import FigureOptions
-from fedlocal.report.names import get_metric_label
-from fedlocal.report.tabular.table import to_markdown
 
 COMBINED = "Two-bit VRL-SGD"
 HARDEST = select(K=8, H=20, partition__alpha=0.1)
-ROW_KEYS = ["redundancy", "K", "name"]
 
 
 def list_findings(setting: dict[str, str]) -> tuple[Finding, ...]:
@@ -50,20 +45,6 @@ def list_findings(setting: dict[str, str]) -> tuple[Finding, ...]:
     )
 
 
-def tabulate_grid(ends: pd.DataFrame) -> str:
-    """Return a table for the loss and one for the accuracy, with a column for each H and alpha."""
-    rows = ends[ROW_KEYS].drop_duplicates()
-    tables = []
-    for metric in ("train_loss", "test_accuracy"):
-        columns = {}
-        parts = ends[ends.metric == metric].groupby(["H", "partition.alpha"], sort=False)
-        for (period, alpha), part in parts:
-            heading = f"{get_metric_label(metric)}, H = {period}, alpha = {alpha}"
-            columns[heading] = [read_sample(row) for _, row in rows.merge(part).iterrows()]
-        tables.append(to_markdown(build_table_from_means(rows.to_dict("records"), columns)))
-    return "\n".join(tables)
-
-
 def draw_hardest(results: pd.DataFrame, path: Path) -> None:
     """Draw the loss by bytes in the setting with the most drift."""
     shown = results.merge(pd.DataFrame([HARDEST | {"metric": "train_loss"}]))
@@ -82,20 +63,18 @@ EXPERIMENTS = {
     "three_ideas_two_bit": Experiment(
         x="bytes",
         y="train_loss",
-        columns=("train_loss", "test_accuracy"),
+        metrics=("train_loss", "test_accuracy"),
         findings=list_findings(HARDEST),
         measures=(("megabytes", measure_megabytes),),
         draw=draw_hardest,
-        tabulate=tabulate_grid,
         page="three_ideas",
     ),
     "three_ideas_two_bit_mnist": Experiment(
         x="bytes",
         y="test_accuracy",
-        columns=("train_loss", "test_accuracy", "megabytes", "sim_seconds"),
+        metrics=("train_loss", "test_accuracy", "megabytes", "sim_seconds", "validation_accuracy"),
         findings=list_findings({}),
         panel="redundancy",
-        kept=("validation_accuracy",),
         tuned="lr",
         arguments="dataset.root=DIR",
         sweeps=("", "experiment/method=combined redundancy=0"),

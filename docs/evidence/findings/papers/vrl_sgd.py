@@ -4,7 +4,7 @@ from functools import partial
 
 from experiment import THREE_SEEDS, Claim, Experiment, Finding, select
 from measures import measure_late_error, measure_quadratic_error
-from round_growth import EXPONENTS, derive_growth, draw_growth
+from round_growth import derive_growth, draw_growth, tabulate_exponents
 
 METHODS = {"vrl_sgd": "VRL-SGD", "local_sgd": "Local SGD"}
 
@@ -69,19 +69,17 @@ WITHIN_BOUND_BY_CLIENTS = WITHIN_BOUNDS[0]._replace(is_testable=False)
 GROWTH = Experiment(
     x="T",
     y="fewest_rounds",
-    columns=("fewest_rounds", "bound", *EXPONENTS),
-    kept=("local_steps",),
+    metrics=("local_steps",),
     sweeps=("", "strategy=vrl_sgd H=32,64,128,256,512,1024"),
     measures=(("error", measure_quadratic_error),),
-    caption="Means and deviations over {} seeds; the fewest rounds are those of the last point:",
+    tabulate=tabulate_exponents,
 )
 
 EXPERIMENTS = {
     "vrl_noniid": Experiment(
         x="local_steps",
         y="train_loss",
-        columns=("train_loss", "test_accuracy"),
-        compared=("strategy", "H"),
+        metrics=("train_loss", "test_accuracy"),
         findings=(BEATS_LOCAL, MATCHES_SYNCHRONOUS, EQUAL_ON_IID),
         panel="partition",
         arguments=THREE_SEEDS,
@@ -90,7 +88,7 @@ EXPERIMENTS = {
     "noniid_speedup": Experiment(
         x="K",
         y="error",
-        columns=("error", "local_steps"),
+        metrics=("error", "local_steps"),
         findings=SPEEDUP["vrl_sgd"] + SPEEDUP["local_sgd"],
         page="vrl_noniid",
         measures=(("error", measure_late_error),),

@@ -20,7 +20,7 @@ EXPERIMENTS = {
     "error_feedback": Experiment(
         x="local_steps",
         y="train_loss",
-        columns=("train_loss", "test_accuracy"),
+        metrics=("train_loss", "test_accuracy"),
         findings=(
             Finding(
                 "On IID data without momentum, disabling error feedback more than doubles the"
@@ -51,7 +51,7 @@ EXPERIMENTS = {
     "stragglers": Experiment(
         x="clock.law.shift",
         y="sim_seconds_to_target",
-        columns=("sim_seconds_to_target", "sim_seconds", "train_loss"),
+        metrics=("sim_seconds_to_target", "sim_seconds", "train_loss"),
         findings=(
             Finding(
                 "Local SGD takes more than 1.2 times as long with exponential step times as with"
@@ -90,7 +90,7 @@ EXPERIMENTS = {
     "gossip": Experiment(
         x="bytes",
         y="test_accuracy",
-        columns=("test_accuracy", "train_loss", "uplink_bytes"),
+        metrics=("test_accuracy", "train_loss", "uplink_bytes"),
         findings=(
             Finding(
                 "CHOCO-SGD reaches a mean accuracy of 0.95 with less than a tenth of the"

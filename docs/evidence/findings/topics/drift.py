@@ -11,7 +11,7 @@ EXPERIMENTS = {
     "vrl_sgd_mnist": Experiment(
         x="local_steps",
         y="train_loss",
-        columns=("train_loss", "test_accuracy"),
+        metrics=("train_loss", "test_accuracy"),
         findings=(
             Finding(
                 "On non-IID data, VRL-SGD has less than 0.8 times the loss of Local SGD.",
@@ -42,7 +42,7 @@ EXPERIMENTS = {
     "vrl_text": Experiment(
         x="local_steps",
         y="train_loss",
-        columns=("train_loss", "test_accuracy"),
+        metrics=("train_loss", "test_accuracy"),
         findings=(
             Finding(
                 "With `label_blocks` and H=5, VRL-SGD ends with a lower loss than Local SGD.",
@@ -75,7 +75,7 @@ EXPERIMENTS = {
     "exact_minimum": Experiment(
         x="local_steps",
         y="distance_to_minimum",
-        columns=("distance_to_minimum", "train_loss", "uplink_bytes"),
+        metrics=("distance_to_minimum", "train_loss", "uplink_bytes"),
         findings=tuple(
             Finding(
                 f"{label} ends at least a million times closer to the minimum than FedAvg.",

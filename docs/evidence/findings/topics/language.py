@@ -15,7 +15,7 @@ EXPERIMENTS = {
     "diloco_gpt": Experiment(
         x="local_steps",
         y="test_loss",
-        columns=("test_loss", "uplink_bytes", "downlink_bytes", "sim_seconds"),
+        metrics=("test_loss", "uplink_bytes", "downlink_bytes", "sim_seconds", "validation_loss"),
         findings=(
             Finding(
                 "With H=10, the loss of DiLoCo is within 2 % of the loss of AdamW.",
@@ -48,7 +48,6 @@ EXPERIMENTS = {
         ),
         against=("uplink_bytes", "sim_seconds"),
         panel="H",
-        kept=("validation_loss",),
         tuned="strategy.lr",
         tuned_by="validation_loss",
         derive=repeat_synchronous_rows,

@@ -22,7 +22,7 @@ EXPERIMENTS = {
     "personal": Experiment(
         x="split",
         y="client_accuracy_mean",
-        columns=(
+        metrics=(
             "client_accuracy_mean",
             "client_accuracy_std",
             "client_accuracy_worst10",

@@ -11,7 +11,7 @@ EXPERIMENTS = {
     "dp_curve": Experiment(
         x="privacy.epsilon",
         y="test_accuracy",
-        columns=("test_accuracy", "train_loss"),
+        metrics=("test_accuracy", "train_loss"),
         findings=(
             Finding(
                 "With 140 clients, the accuracy at an epsilon of 4 is within 5 % of the accuracy"

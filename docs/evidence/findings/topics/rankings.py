@@ -11,7 +11,12 @@ EXPERIMENTS = {
     "family_table": Experiment(
         x="partition.alpha",
         y="test_accuracy",
-        columns=("test_accuracy", "bytes_to_target", "sim_seconds_to_target"),
+        metrics=(
+            "test_accuracy",
+            "bytes_to_target",
+            "sim_seconds_to_target",
+            "validation_accuracy",
+        ),
         findings=tuple(
             Finding(
                 f"On Dirichlet(0.1) data, `{name}` is more accurate than `local_sgd`.",
@@ -21,14 +26,13 @@ EXPERIMENTS = {
             )
             for name in ("feddyn", "vrl_sgd", "scaffold")
         ),
-        kept=("validation_accuracy",),
         tuned="lr",
         ranks=True,
     ),
     "family_table_mnist": Experiment(
         x="partition.alpha",
         y="test_accuracy",
-        columns=("test_accuracy",),
+        metrics=("test_accuracy", "validation_accuracy"),
         findings=tuple(
             Finding(
                 f"On Dirichlet(0.1) data, `{name}` is more accurate than `local_sgd`.",
@@ -38,7 +42,6 @@ EXPERIMENTS = {
             )
             for name in ("feddyn", "vrl_sgd", "scaffold")
         ),
-        kept=("validation_accuracy",),
         tuned="lr",
         ranks=True,
         arguments="dataset.root=DIR",

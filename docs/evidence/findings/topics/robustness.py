@@ -19,7 +19,7 @@ EXPERIMENTS = {
     "byzantine": Experiment(
         x="local_steps",
         y="test_accuracy",
-        columns=("test_accuracy",),
+        metrics=("test_accuracy",),
         findings=(
             Finding(
                 "On IID data without an attack, the accuracy of the median is within 3 % of the"

@@ -12,12 +12,7 @@ EXPERIMENTS = {
     "stich_speedup": Experiment(
         x="K",
         y="speed_up",
-        columns=(
-            "speed_up",
-            "speed_up_in_theory",
-            "speed_up_if_cheap",
-            "speed_up_if_cheap_in_theory",
-        ),
+        metrics=("sim_seconds_to_target", "local_steps"),
         findings=(
             Finding(
                 "With 4 clients, H=256 is more than 10 times as fast as H=1.",
@@ -52,12 +47,11 @@ EXPERIMENTS = {
                 _select_sizes(16, 4),
             ),
         ),
+        also="speed_up_in_theory",
         panel="batch_size",
-        kept=("sim_seconds_to_target", "local_steps"),
         tuned="lr",
         tuned_by="sim_seconds_to_target",
         derive=with_speed_up,
         arguments="dataset.path=w8a",
-        unmeasured=("speed_up_in_theory", "speed_up_if_cheap_in_theory"),
     ),
 }
