@@ -7,10 +7,11 @@ use_directory_urls: false   # pages can be read from a disk, too
 exclude_docs: |
   contributing/site/*.py
   evidence/findings/*.py
-  evidence/findings/drift_study
+  evidence/findings/drift_study/*
+  !evidence/findings/drift_study/runs
+  __pycache__
   evidence/findings/papers
   evidence/findings/topics
-  evidence/findings/results
   start/tutorial.ipynb
 hooks: [docs/contributing/site/hooks.py]
 watch: [README.md, CONTRIBUTING.md, CHANGELOG.md, SECURITY.md, benchmarks, conf, examples, fedlocal, strategies, partitions]
@@ -89,7 +90,6 @@ nav:
       - methods/robust.md
       - methods/privacy.md
       - methods/availability.md
-      - methods/schedules.md
       - methods/extending.md
       - methods/training-code.md
       - methods/slots.md
@@ -147,12 +147,9 @@ nav:
       - evidence/speed.md
       - evidence/reliability.md
       - evidence/differences.md
-      - evidence/flower-examples.md
-      - evidence/flower-quickstart.md
       - evidence/security.md
   - Reference:
       - reference/settings.md
-      - reference/keys.md
       - reference/methods.md
       - Start:
           - reference/conventions.md
@@ -160,35 +157,27 @@ nav:
           - reference/examples.md
       - Sweeps:
           - reference/sweep-rules.md
-          - reference/metric-rules.md
+          - reference/metrics.md
           - reference/formats.md
-          - reference/run-record.md
+          - reference/resume.md
           - reference/reports.md
-          - reference/report-rules.md
           - reference/recipes.md
       - Data and models:
           - reference/tables.md
           - reference/datasets.md
           - reference/batch-rules.md
-          - reference/networks.md
-          - reference/scoring.md
           - reference/model-checks.md
           - reference/language-data.md
       - Methods:
           - reference/client-optimizers.md
-          - reference/stability.md
-          - reference/attacks.md
           - reference/privacy-accounting.md
-          - reference/round-times.md
           - reference/method-rules.md
           - reference/components.md
       - Run:
-          - reference/limits.md
           - reference/execution.md
           - reference/flower-rules.md
-          - reference/distributed-runs.md
           - reference/synchronize.md
-          - reference/real-savings.md
+          - reference/round-times.md
       - Deploy:
           - reference/deployment-details.md
           - reference/deployment-failures.md

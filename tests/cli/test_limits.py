@@ -28,7 +28,7 @@ def run_in_fork(given):
 
 
 def test_the_page_states_each_limit():
-    rows = (ROOT / "docs/reference/limits.md").read_text().splitlines()
+    rows = (ROOT / "docs/reference/execution.md").read_text().splitlines()
     limits = {"jobs": MAX_JOBS, "Optuna": MAX_GRID_POINTS, "overrides": MAX_DEPTH}
     for word, limit in (limits | {"aliases": MAX_ALIASED, "columns": MAX_COLUMNS}).items():
         (row,) = (row for row in rows if row.startswith("|") and word in row.split("|")[1])

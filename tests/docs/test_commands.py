@@ -18,7 +18,17 @@ from tests.support.run_folders import find_warnings
 
 DOCS = Path(__file__).parents[2] / "docs"
 GUIDES = ("start", "sweeps", "data", "methods", "run", "deploy")
-REFERENCE = ("settings", "methods", "conventions", "formats", "limits", "reports", "examples")
+REFERENCE = (
+    "settings",
+    "methods",
+    "conventions",
+    "formats",
+    "execution",
+    "reports",
+    "examples",
+    "resume",
+    "client-optimizers",
+)
 ELSEWHERE = {"paper.md", "reproduce.md"}
 COMMAND = re.compile(r"(?:^    |\| `)(fedlocal(?:-report|-runs)?(?: (?:\\\n|[^`\n])*|$))", re.M)
 PAGES = [

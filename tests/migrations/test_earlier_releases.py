@@ -39,10 +39,10 @@ def test_no_other_code_mentions_an_earlier_release():
     assert {k: v for k, v in found.items() if not k.startswith("fedlocal/migrations/")} == {}
 
 
-def test_only_the_page_on_upgrading_describes_earlier_releases():
+def test_only_the_pages_on_upgrading_and_resuming_describe_earlier_releases():
     found = list_mentions("README.md", "SECURITY.md", "docs/**/*.md")
     # The contributors' pages state the promises.
-    exempt = "docs/contributing/", "docs/reference/upgrading.md"
+    exempt = "docs/contributing/", "docs/reference/upgrading.md", "docs/reference/resume.md"
     assert {page: words for page, words in found.items() if not page.startswith(exempt)} == {}
 
 
