@@ -11,8 +11,7 @@ from fedlocal.objective.context_argument import get_loss_name, takes_context
 from fedlocal.objective.network.forward import Task
 from fedlocal.rounds.attacks import DataAttack
 from fedlocal.rounds.privacy.example import ExamplePrivacy
-from fedlocal.slots import Timing
-from fedlocal.slots.strategy import Strategy
+from fedlocal.slots import Strategy, Timing
 
 
 def check_batch_compatibility(

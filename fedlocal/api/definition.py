@@ -34,10 +34,9 @@ from fedlocal.rounds.privacy import ExamplePrivacy, Privacy
 from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
-from fedlocal.slots import Companion, Mixing, Sampling
+from fedlocal.slots import Companion, Mixing, Sampling, Strategy
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.period.around import find_period_of_type
-from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_integer, check_seed, check_types
 
 

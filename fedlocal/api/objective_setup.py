@@ -19,7 +19,7 @@ from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.model import check_model, copy_model_to_device, parse_dtype
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.rounds.cohort_runner import tune_malloc_for_large_models
-from fedlocal.slots.strategy import Strategy
+from fedlocal.slots import Strategy
 from fedlocal.utils.device import pick_device
 
 

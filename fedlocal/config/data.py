@@ -15,14 +15,14 @@ from omegaconf.errors import InterpolationResolutionError
 from torch import Tensor
 
 from fedlocal.config.components import has_explicit_loss
-from fedlocal.config.data_function import DataFunction, has_custom_dataset_loader
+from fedlocal.config.data_function import DataFunction
 from fedlocal.config.dataset_clients import (
     build_client_test_sets,
     build_clients,
     is_validation_only,
 )
 from fedlocal.config.errors import instantiate_group
-from fedlocal.config.known_keys import SHARED_DATASET_KEYS
+from fedlocal.config.known_keys import SHARED_DATASET_KEYS, has_custom_dataset_loader
 from fedlocal.config.model import import_custom_forward
 from fedlocal.config.named_clients import fill_data_derived_settings, temporary_default_client_count
 from fedlocal.config.overrides import omit_keys

@@ -1,9 +1,11 @@
 """The keys and groups of conf/config.yaml, and the optional keys that no file lists."""
 
 import re
+from collections.abc import Mapping
 from functools import cache
 from importlib.resources import files
 from pathlib import Path
+from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
@@ -86,3 +88,9 @@ def parse_import_path(group: str, option: object) -> str | None:
     is_component = group != "experiment" and group in read_top_level_names()[1]
     is_file = str(option).endswith((".yaml", ".yml", ".py"))
     return str(option) if is_dotted and is_component and not is_file else None
+
+
+def has_custom_dataset_loader(dataset_config: Any) -> bool:
+    """Return whether the config `dataset_config` has a user-written loader as its `_target_`."""
+    is_named = isinstance(dataset_config, Mapping) and "_target_" in dataset_config
+    return is_named and not str(dataset_config["_target_"]).startswith("fedlocal.")

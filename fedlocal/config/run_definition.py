@@ -8,11 +8,8 @@ import torch
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.api.definition import Algorithm, Environment, Observation
-from fedlocal.config.components import (
-    build_entries,
-    build_metrics,
-    build_personalized_model_trainer,
-)
+from fedlocal.config.components import build_personalized_model_trainer
+from fedlocal.config.entries import build_entries, build_metrics
 from fedlocal.config.errors import instantiate_group, instantiate_optional
 from fedlocal.config.overrides import flatten_unresolved
 from fedlocal.config.partitions_used import Partition

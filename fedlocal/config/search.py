@@ -1,5 +1,6 @@
 """Give an Optuna search its direction and the value of each trial."""
 
+from collections.abc import Collection
 from contextlib import suppress
 from math import inf
 from pathlib import Path
@@ -25,7 +26,6 @@ from fedlocal.rounds.goal import (
 from fedlocal.utils.run_layout import SUMMARY
 
 if TYPE_CHECKING:
-    from fedlocal.config.job import Job
     from fedlocal.methods.simulation import AnySimulation
 
 
@@ -60,16 +60,18 @@ def is_goal_metric_stated(cfg: DictConfig) -> bool:
     return goal["metric"] is not None and not str(goal["metric"]).startswith("${goal_metric:")
 
 
-def choose_search_metric(job: Job, is_stated: bool) -> KeepBest:
+def choose_search_metric(
+    sim: AnySimulation, public_sets: Collection[str] | None, is_stated: bool
+) -> KeepBest:
     """Return the name and direction of the metric that a hyperparameter search optimizes.
 
     This is the goal's metric if that `is_stated`. For a goal that is only a budget of time, bytes
     or steps, it is the metric of the best round. Otherwise it is the validation accuracy.
+    `public_sets` is that of the run's `Job`.
 
     Raises:
         ConfigError: The run has no validation accuracy, or its privacy budget forbids the search.
     """
-    sim = job.simulation
     is_budget = find_budget(sim.goal) is not None
     if is_stated and not is_budget:
         metric = KeepBest(sim.goal.column, sim.goal.mode)
@@ -78,8 +80,8 @@ def choose_search_metric(job: Job, is_stated: bool) -> KeepBest:
     else:
         metric = _choose_default_metric(sim, "checkpoint.best" if is_budget else "goal.metric")
     has_budget = sim.account is not None and sim.account.budget is not None
-    if has_budget and job.public_sets is not None:
-        if metric.column.partition("_")[0] not in job.public_sets:
+    if has_budget and public_sets is not None:
+        if metric.column.partition("_")[0] not in public_sets:
             raise ConfigError(
                 f"a privacy budget does not cover a search by {metric.column}, which may measure"
                 " the clients' examples; search on other people's examples, or in a simulation"
@@ -132,7 +134,7 @@ def choose_search_direction(
     metrics = {}
     if mode == "auto" and cfg.get("metrics"):
         # Every command imports this file, and few need it.
-        from fedlocal.config.components import build_metrics
+        from fedlocal.config.entries import build_metrics
 
         # Every trial reports why its metrics cannot be built, and asks for an unknown direction.
         with suppress(Exception):

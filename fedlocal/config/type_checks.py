@@ -16,9 +16,13 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.clock_units import convert_clock_units
-from fedlocal.config.data_function import has_custom_dataset_loader
 from fedlocal.config.errors import suggest_key
-from fedlocal.config.known_keys import SHARED_DATASET_KEYS, SHARED_MODEL_KEYS, SHARED_RATE_KEYS
+from fedlocal.config.known_keys import (
+    SHARED_DATASET_KEYS,
+    SHARED_MODEL_KEYS,
+    SHARED_RATE_KEYS,
+    has_custom_dataset_loader,
+)
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.data.clients.batch_sizes import check_batch_size, is_per_client_batch_size
 from fedlocal.methods.method import Method

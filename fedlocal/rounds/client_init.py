@@ -4,8 +4,7 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import NO_PARTS, LocalParts
 from fedlocal.rounds.run_state import ClientState, CompanionState, PersonalState
-from fedlocal.slots import Companion
-from fedlocal.slots.strategy import Strategy
+from fedlocal.slots import Companion, Strategy
 from fedlocal.vectors.trees import Tree, is_absent
 
 

@@ -15,13 +15,12 @@ from fedlocal.rounds.run_state import (
     RoundStart,
     SentModel,
 )
-from fedlocal.slots import Companion, InnerOptimiser, View
+from fedlocal.slots import Companion, InnerOptimiser, Strategy, View
 from fedlocal.slots.correction.after_step import (
     apply_post_step_corrections,
     has_post_step_correction,
 )
 from fedlocal.slots.correction.base import NoCorrection
-from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import ParamSpec, Tree, is_absent, is_present, select
 
 

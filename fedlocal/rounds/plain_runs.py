@@ -9,10 +9,10 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import find_smallest_batch_size
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.run_state import NO_CLIENTS
+from fedlocal.slots import Strategy
 from fedlocal.slots.correction import NoCorrection, decay_of, with_decay
 from fedlocal.slots.inner.around import Resized
 from fedlocal.slots.period import ConstantPeriod, Period
-from fedlocal.slots.strategy import Strategy
 
 if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation

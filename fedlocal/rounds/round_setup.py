@@ -9,7 +9,7 @@ from torch import Tensor
 from fedlocal.rounds.component_watch import MutationMonitor
 from fedlocal.rounds.messages.formats import MessageFormats
 from fedlocal.rounds.run_state import RoundPlan
-from fedlocal.slots.strategy import Strategy
+from fedlocal.slots import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 
 

@@ -16,11 +16,10 @@ from fedlocal.rounds.round_info import (
 )
 from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState, Upload
-from fedlocal.slots import Compressor, Round, Updates
+from fedlocal.slots import Compressor, Round, Strategy, Updates
 from fedlocal.slots.capabilities import ForwardsUpdates, RunsOnClients, TracksDirection
 from fedlocal.slots.correction.mean_drift import MeanDriftState, encode_without_mean_drift
 from fedlocal.slots.mixing.regions import MixesRegions
-from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.errors import HookError
 from fedlocal.vectors.shared_rows import SharedRows, unwrap_shared_rows

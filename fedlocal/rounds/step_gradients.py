@@ -6,10 +6,9 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.component_watch import MutationMonitor
-from fedlocal.slots import View
+from fedlocal.slots import Strategy, View
 from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.correction import Chain
-from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.global_rng import use_global_seed
 
 

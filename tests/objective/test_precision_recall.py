@@ -6,8 +6,8 @@ import torch
 from sklearn.metrics import precision_recall_fscore_support
 
 import fedlocal
-from fedlocal.config.components import build_metrics
 from fedlocal.config.compose import compose
+from fedlocal.config.entries import build_metrics
 from fedlocal.objective.accuracy import PredictionRule
 from fedlocal.objective.metrics import Evaluated, Undefined
 from fedlocal.objective.scoring.metric_counts import MetricCounts

@@ -106,7 +106,7 @@ def test_a_search_does_not_optimize_the_budget():
     job = build(composed("dataset.validation_fraction=0.1"))
     for keep_best, metric in ((None, ("validation_accuracy", "max")), (best, best)):
         sim = replace(job.simulation, goal=goal, keep_best=keep_best)
-        assert choose_search_metric(replace(job, simulation=sim), True) == metric
+        assert choose_search_metric(sim, job.public_sets, True) == metric
     for column, direction in (("null", "maximize"), ("test_loss", "minimize")):
         cfg = composed("goal.metric=sim_seconds", "goal.target=1", f"checkpoint.best={column}")
         assert choose_search_direction("sim_seconds", "auto", _root_=cfg) == direction

@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader
+from torch.utils.data import Dataset as TorchDataset
 
 from fedlocal.data.hf_columns import is_hf_dataset
 from fedlocal.data.lazy.attributes import any_dataset_has_attribute, read_per_example_attribute
@@ -46,7 +47,7 @@ class CustomSplit:
 
 def is_dataset_or_loader(value: Any) -> bool:
     """Return whether this is a `Dataset` of torch or Hugging Face, or a `DataLoader`."""
-    return isinstance(value, Dataset | DataLoader) or is_hf_dataset(value)
+    return isinstance(value, TorchDataset | DataLoader) or is_hf_dataset(value)
 
 
 def has_per_client_datasets(loader_result: Any) -> bool:

@@ -164,7 +164,7 @@ def _run_accumulation_trial(trial: _AccumulationTrial, num_micro_batches: int) -
             if isinstance(layer, nn.RNNBase):
                 layer.train().dropout = 0.0
     is_mean_verified = not (is_random and trial.is_random())
-    if is_mean_verified and not _is_accumulation_exact(trial):
+    if is_mean_verified and not _is_micro_batching_exact(trial):
         raise make_accumulation_error(num_micro_batches, NOT_A_MEAN_REASON + ACCUMULATE_ADVICE)
     if is_random:
         warn_of_micro_batch_randomness(num_micro_batches, is_mean_verified)
@@ -176,7 +176,7 @@ def _run_accumulation_trial(trial: _AccumulationTrial, num_micro_batches: int) -
         )
 
 
-def _is_accumulation_exact(trial: _AccumulationTrial) -> bool:
+def _is_micro_batching_exact(trial: _AccumulationTrial) -> bool:
     """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
     whole = trial.compute_gradient(1)
     error = (trial.compute_gradient(2) - whole).norm()

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 # Items of a container that are read.
-_MAX_ITEMS = 64
+_MAX_CONTAINER_ITEMS = 64
 
 
 def select_third_party_callables(callables: Iterable[Any]) -> list[Any]:
@@ -48,5 +48,5 @@ def _list_numbers(name: str, value: Any) -> Iterator[tuple[str, float]]:
     named = [(name, value)]
     if isinstance(value, dict | list):
         items = value.items() if isinstance(value, dict) else enumerate(value)
-        named = [(f"{name}[{key!r}]", one) for key, one in islice(items, _MAX_ITEMS)]
+        named = [(f"{name}[{key!r}]", one) for key, one in islice(items, _MAX_CONTAINER_ITEMS)]
     return ((path, one) for path, one in named if type(one) in (int, float) and one == one)

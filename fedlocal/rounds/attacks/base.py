@@ -8,8 +8,7 @@ from typing import ClassVar, NamedTuple, Self
 import numpy as np
 from torch import Tensor
 
-from fedlocal.slots import Guarantee
-from fedlocal.slots.strategy import Strategy
+from fedlocal.slots import Guarantee, Strategy
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.run_warnings import get_logger

@@ -35,13 +35,13 @@ from fedlocal.rounds.evaluations.batching import compute_max_batch_size, split_e
 from fedlocal.rounds.evaluations.extra_metrics import (
     NO_METRICS,
     CustomMetrics,
+    Scores,
     compute_metric_scores,
 )
 from fedlocal.rounds.evaluations.scoring import (
     ChunkScores,
     ClientScore,
     Examples,
-    Scores,
     add_perplexity,
     add_r2,
     combine_chunk_scores,

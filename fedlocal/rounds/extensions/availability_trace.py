@@ -14,7 +14,7 @@ import numpy as np
 from fedlocal.data.tables.files.frames import read_table_file
 from fedlocal.data.tables.files.packing import EXCEL_MAGIC, PARQUET_MAGIC
 from fedlocal.rounds.extensions.availability import Availability
-from fedlocal.slots.strategy import Strategy
+from fedlocal.slots import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
 from fedlocal.utils.reading import (

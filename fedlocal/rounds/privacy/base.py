@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedlocal.rounds.privacy.accounting import Account, Cohorts, calibrate_noise
-from fedlocal.slots.strategy import Strategy
+from fedlocal.slots import Strategy
 from fedlocal.utils.checks import check_integer, check_number
 
 if TYPE_CHECKING:

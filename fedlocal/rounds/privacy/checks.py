@@ -15,11 +15,10 @@ from fedlocal.rounds.extensions.guard import get_guard
 from fedlocal.rounds.messages.formats import build_dummy_upload, build_zero_gradient
 from fedlocal.rounds.privacy.secrecy import is_unmodified_sampler
 from fedlocal.rounds.run_state import init_server
-from fedlocal.slots import Timing
+from fedlocal.slots import Strategy, Timing
 from fedlocal.slots.adapters.stacks import OwnFactors
 from fedlocal.slots.mixing import Screening, WeightedMean
 from fedlocal.slots.sampling import UniformSampling
-from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import Tree, leaves
 
 if TYPE_CHECKING:

@@ -14,9 +14,9 @@ from fedlocal.rounds.privacy.accounting import (
 from fedlocal.rounds.privacy.base import RELEASE_DESCRIPTION, GaussianNoise, PrivateMethod
 from fedlocal.rounds.privacy.checks import check_client_dp_strategy, check_no_unaccounted_leaks
 from fedlocal.rounds.privacy.secrecy import is_unmodified_sampler
+from fedlocal.slots import Strategy
 from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, PrivateMean
 from fedlocal.slots.sampling import PoissonSampling, Sampling, UniformSampling, cohort_size
-from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.run_warnings import get_logger
 

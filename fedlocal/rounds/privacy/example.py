@@ -28,9 +28,9 @@ from fedlocal.rounds.privacy.per_example_checks import check_per_example_gradien
 from fedlocal.rounds.privacy.secrecy import is_unmodified_sampler
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.privacy.tally import ReleaseCounter
+from fedlocal.slots import Strategy
 from fedlocal.slots.mixing import FLTrust
 from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
-from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.device import has_float64
 

@@ -17,9 +17,9 @@ from fedlocal.rounds.privacy.accounting import (
 from fedlocal.rounds.privacy.client import NoisySum
 from fedlocal.rounds.privacy.secrecy import is_unmodified_sampler
 from fedlocal.rounds.privacy.tally import ReleaseCounter
+from fedlocal.slots import Strategy
 from fedlocal.slots.mixing import PrivateMean, TreeMean
 from fedlocal.slots.sampling import RoundRobin, Sampling, UniformSampling, cohort_size
-from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import IntArray
 
 if TYPE_CHECKING:
