@@ -22,8 +22,8 @@ from fedlocal.config.compose import compose
 from fedlocal.rounds.evaluations.evaluated_model import compute_consensus_model
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.identity import compute_run_identity
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.record.description import compute_run_identity
+from fedlocal.runs.trainers import run_to_completion
 
 RUNS = {
     "local SGD": "strategy=local_sgd",

@@ -10,7 +10,7 @@ from benchmarks.timing import about, heading, line
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.rounds.progress import Progress, initial_progress
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 
 PAGE = 4096
 

@@ -307,7 +307,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    # Other processes find functions by the name of their module.
-    from benchmarks.ordinary_task import main
-
     main()

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data import digits
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.models import (
     char_gru,
     char_transformer,

@@ -17,7 +17,7 @@ from fedlocal.api.definition import Problem as RunProblem
 from fedlocal.objective import Loss
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.runtime_interface import Runtime
+from fedlocal.rounds.interfaces import Runtime
 from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime import Loop, Vmapped

@@ -34,7 +34,7 @@ from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.api.preparation import prepare
 from fedlocal.data.lazy.prefetch import prefetch_worker_scope
 from fedlocal.runs.loop import run_rounds
-from fedlocal.runs.slot_trainer import SlotTrainer
+from fedlocal.runs.trainers import SlotTrainer
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing.backends import Program
 

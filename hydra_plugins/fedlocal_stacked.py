@@ -33,9 +33,9 @@ class StackedLauncher(LocalLauncher):
 
     def _run_jobs(self, jobs: Sequence[Job], signals: list[int] | None = None) -> list[JobReturn]:
         from fedlocal.cli.stacked_sweep import train_jobs_in_lockstep
-        from fedlocal.utils.determinism import use_cudnn_determinism
-        from fedlocal.utils.interrupt import defer_signals
-        from fedlocal.utils.launchers import set_variables
+        from fedlocal.utils.machine.device import use_cudnn_determinism
+        from fedlocal.utils.machine.interrupt import defer_signals
+        from fedlocal.utils.machine.launchers import set_variables
 
         if signals is None:
             # Many of rich's progress bars would overwrite each other.

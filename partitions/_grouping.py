@@ -1,12 +1,20 @@
-"""Shuffle and assign the examples of each class or client, without a Python loop."""
+"""Group and count examples by class or client, and divide a count by proportions.
 
+Conversion of shares to whole numbers of examples with an exact total.
+
+Rounding each share by itself would lose or invent examples.
+"""
+
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
-from ._counting import build_client_ids, draw_permutation
 from .partition import IntArray
+
+# Number of examples that are handled at a time.
+BLOCK = 1 << 18
 
 
 def shuffle_within_groups(keys: NDArray[Any], rng: np.random.Generator) -> IntArray:
@@ -47,3 +55,119 @@ def assign_by_class_counts(codes: IntArray, counts: IntArray, rng: np.random.Gen
     owners = np.empty(len(codes), dtype=clients.dtype)
     owners[order] = np.repeat(clients, counts.ravel())
     return owners
+
+
+def iter_block_slices(count: int) -> Iterator[slice]:
+    """Yield consecutive slices of `BLOCK` indices that cover 0..count-1.
+
+    Processing a long array in such blocks bounds the memory of temporary arrays.
+    """
+    return (slice(first, first + BLOCK) for first in range(0, count, BLOCK))
+
+
+def count_value_occurrences(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
+    """Return the distinct values of a column [n] in increasing order, and how often each occurs.
+
+    >>> [each.tolist() for each in count_value_occurrences(np.array([7, 5, 7]))]
+    [[5, 7], [1, 2]]
+    """
+    parts = [
+        np.unique(column[part], return_counts=True)
+        for part in iter_block_slices(max(len(column), 1))
+    ]
+    block_values, counts = map(np.concatenate, zip(*parts, strict=True))
+    values, value_indices = np.unique(block_values, return_inverse=True)
+    totals = np.zeros(len(values), dtype=np.int64)
+    np.add.at(totals, value_indices, counts)
+    return values, totals
+
+
+def encode_and_count_classes(labels: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
+    """Return each example's class as 0..C-1 in a small type, [n], and the classes' sizes, [C].
+
+    `labels` holds the labels of n examples. Its C distinct values are numbered in increasing order,
+    and these numbers are stored in a narrow unsigned dtype to save memory.
+
+    >>> [each.tolist() for each in encode_and_count_classes(np.array([7, 5, 7]))]
+    [[1, 0, 1], [1, 2]]
+    """
+    values, sizes = count_value_occurrences(labels)
+    codes = np.empty(len(labels), np.min_scalar_type(len(values)))
+    for part in iter_block_slices(len(labels)):
+        codes[part] = values.searchsorted(labels[part])
+    return codes, sizes
+
+
+def draw_permutation(count: int, rng: np.random.Generator) -> NDArray[Any]:
+    """Return `rng.permutation(count)`, as int32 where that suffices."""
+    order = np.arange(count, dtype=np.int32 if count < 2**31 else np.int64)
+    rng.shuffle(order)
+    return order
+
+
+def build_client_ids(num_clients: int) -> NDArray[Any]:
+    """Return 0..num_clients-1 in a small integer type, for arrays with one entry per example.
+
+    The narrow dtype saves memory when the ids are repeated to give the client of every example.
+    """
+    return np.arange(num_clients, dtype=np.min_scalar_type(-int(num_clients)))
+
+
+def split_evenly(total: int | IntArray, parts: int) -> IntArray:
+    """Return `parts` whole numbers that sum to `total` and differ by at most one, largest first.
+
+    If `total` is an array [K, 1], each of its entries is split, and the result is [K, parts].
+
+    >>> split_evenly(7, 3).tolist()
+    [3, 2, 2]
+    """
+    return total // parts + (np.arange(parts) < total % parts).astype(np.int64)
+
+
+def split_proportionally(
+    totals: ArrayLike, shares: NDArray[np.float64], shifts: ArrayLike = 0.0
+) -> IntArray:
+    """Split each total by the shares along the last axis, cutting at their cumulative sum.
+
+    The results [..., K] are integers that are about proportional to `shares` [..., K], and that sum
+    exactly to `totals` [...]. The shares do not need to sum to 1. `shifts` [...], each in
+    (-0.5, 0.5), move the cuts before they are rounded.
+
+    >>> split_proportionally(10, np.array([0.25, 0.5, 0.25])).tolist()
+    [2, 6, 2]
+    """
+    cumulative_shares = np.cumsum(shares, axis=-1)
+    cuts = cumulative_shares / cumulative_shares[..., -1:] * np.asarray(totals)[..., None]
+    return np.diff(np.rint(cuts + np.asarray(shifts)[..., None]), axis=-1, prepend=0).astype(
+        np.int64
+    )
+
+
+def split_evenly_with_caps(caps: IntArray, total: int) -> IntArray:
+    """Split `total` into whole numbers as evenly as possible, each at most its entry of `caps`.
+
+    The largest entries are lowered to one common level; `total` must not exceed the sum of caps.
+
+    >>> split_evenly_with_caps(np.array([9, 1, 5]), 10).tolist()
+    [5, 1, 4]
+    """
+    low = 0
+    high = int(caps.max())
+    while low < high:
+        middle = (low + high + 1) // 2
+        if np.minimum(caps, middle).sum() <= total:
+            low = middle
+        else:
+            high = middle - 1
+    counts = np.minimum(caps, low)
+    counts[np.flatnonzero(caps > low)[: total - counts.sum()]] += 1
+    return counts
+
+
+def draw_dirichlet_shares(
+    rng: np.random.Generator, concentrations: NDArray[np.float64], rows: int
+) -> NDArray[np.float64]:
+    """Draw `rows` Dirichlet vectors, [rows, len(concentrations)], for any positive parameters."""
+    # Outside this range numpy underflows or overflows to all-zero shares. At its ends the
+    # distribution is already at its limits: one share of 1, or equal shares.
+    return rng.dirichlet(np.clip(concentrations, 1e-100, 1e15), size=rows)

@@ -7,8 +7,7 @@ small alpha most clients are too small, so a mixture of classes in them would un
 
 import numpy as np
 
-from ._apportion import split_evenly_with_caps
-from ._grouping import shuffle_within_groups
+from ._grouping import shuffle_within_groups, split_evenly_with_caps
 from ._validation import check_at_least
 from .partition import IntArray, Partition
 

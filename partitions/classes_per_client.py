@@ -9,9 +9,12 @@ import logging
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ._apportion import split_evenly, split_evenly_with_caps
-from ._counting import encode_and_count_classes
-from ._grouping import assign_by_class_counts
+from ._grouping import (
+    assign_by_class_counts,
+    encode_and_count_classes,
+    split_evenly,
+    split_evenly_with_caps,
+)
 from ._repair import enforce_min_size
 from ._validation import check_arguments, check_at_least
 from .partition import IntArray, Partition

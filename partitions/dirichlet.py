@@ -12,9 +12,12 @@ the paper does not mention it, and NIID-Bench, MOON, FedNova and PFLlib use the 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ._apportion import draw_dirichlet_shares, split_proportionally
-from ._counting import encode_and_count_classes
-from ._grouping import assign_by_class_counts
+from ._grouping import (
+    assign_by_class_counts,
+    draw_dirichlet_shares,
+    encode_and_count_classes,
+    split_proportionally,
+)
 from ._repair import enforce_min_size
 from ._validation import check_alpha, check_arguments, check_at_least
 from .partition import IntArray, Partition

@@ -8,9 +8,12 @@ alpha divided by the number of classes for the same split of balanced classes.
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ._apportion import draw_dirichlet_shares, split_evenly
-from ._counting import encode_and_count_classes
-from ._grouping import assign_by_class_counts
+from ._grouping import (
+    assign_by_class_counts,
+    draw_dirichlet_shares,
+    encode_and_count_classes,
+    split_evenly,
+)
 from ._repair import enforce_min_size
 from ._validation import check_alpha, check_arguments
 from .partition import IntArray, Partition

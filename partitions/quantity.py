@@ -5,8 +5,7 @@ import math
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ._apportion import draw_dirichlet_shares, split_proportionally
-from ._grouping import assign_by_client_sizes
+from ._grouping import assign_by_client_sizes, draw_dirichlet_shares, split_proportionally
 from ._repair import enforce_min_size
 from ._validation import check_alpha, check_arguments
 from .partition import Partition

@@ -23,7 +23,7 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._apportion import split_evenly_with_caps
+from ._grouping import split_evenly_with_caps
 from ._redundancy import set_redundancy
 from ._validation import check_at_least
 from .iid import iid

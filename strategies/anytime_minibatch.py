@@ -34,7 +34,7 @@ from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.period import FixedTime
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.quotients import QuotientWeights
+from fedlocal.vectors.rows import QuotientWeights
 from fedlocal.vectors.trees import Tree
 
 

@@ -32,15 +32,17 @@ from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph, check_graph
 from fedlocal.slots.mixing.gossip import build_gossip_compressor
 from fedlocal.slots.mixing.graph import GraphLike, compute_gossip_update
-from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, maybe_move_gossip_to_clients
 from fedlocal.slots.mixing.on_graph import (
     EncodedOnGraph,
+    NodeMemory,
+    OnClients,
+    PerClient,
     check_gossip_step,
     check_static_graph,
     draw_shared_uniforms,
     infer_gradient_from_update,
+    maybe_move_gossip_to_clients,
 )
-from fedlocal.slots.mixing.per_client_controls import PerClient
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import ParamSpec, Tree, map_rows, repeat

@@ -28,12 +28,13 @@ from fedlocal.slots.compress import ScaledSign
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph
 from fedlocal.slots.mixing.gossip import (
+    ChocoStep,
     CompressedGossip,
+    GossipStep,
     Order,
     build_gossip_compressor,
     resolve_gossip_step_size,
 )
-from fedlocal.slots.mixing.gossip_step import ChocoStep, GossipStep
 from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy

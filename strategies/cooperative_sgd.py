@@ -18,7 +18,7 @@ model of W.
 from fedlocal.slots import Period, Rate
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Cooperative, as_graph
-from fedlocal.slots.mixing.cooperative import CombineOrder
+from fedlocal.slots.mixing.gossip import CombineOrder
 from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy

@@ -12,7 +12,7 @@ from round to round, provided that the rows and the columns of every W sum to 1.
 """
 
 from fedlocal.slots import Period, Rate
-from fedlocal.slots.mixing.cooperative import CombineOrder
+from fedlocal.slots.mixing.gossip import CombineOrder
 from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.strategy import Strategy
 

@@ -17,7 +17,7 @@ update does not.
 """
 
 from fedlocal.slots import Rate
-from fedlocal.slots.mixing.cooperative import CombineOrder
+from fedlocal.slots.mixing.gossip import CombineOrder
 from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.strategy import Strategy
 

@@ -32,7 +32,7 @@ from fedlocal.slots.compress import DCT, ChunkedTopK, decayed_feedback
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner.base import SGD, check_weight_decay
 from fedlocal.slots.inner.sgd import reject_unsupported_options
-from fedlocal.slots.mixing.senders import MeanOver, average_over_senders, check_mean_over
+from fedlocal.slots.mixing.partial import MeanOver, average_over_senders, check_mean_over
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean

@@ -27,8 +27,8 @@ Differences from the paper:
 
 from fedlocal.slots import Period, Rate
 from fedlocal.slots.inner.adamw import AdamW, DecayedParameters, restrict_weight_decay
-from fedlocal.slots.inner.desynced import Desynced
 from fedlocal.slots.inner.sgd import reject_unsupported_options
+from fedlocal.slots.inner.wrappers import Desynced
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy

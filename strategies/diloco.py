@@ -20,7 +20,7 @@ from fedlocal.slots.inner.adamw import AdamW, DecayedParameters, restrict_weight
 from fedlocal.slots.inner.base import Buffers
 from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import WeightedMean, Weights
-from fedlocal.slots.outer.scheduled import build_outer_sgd
+from fedlocal.slots.outer.base import build_outer_sgd
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 

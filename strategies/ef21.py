@@ -20,11 +20,12 @@ its momentum instead of its gradient, which averages out the noise of small batc
 
 from fedlocal.slots import Compressor, Rate
 from fedlocal.slots.compress import Contractive, TopK
-from fedlocal.slots.compress.shifted import Shifted, strip_error_feedback
-from fedlocal.slots.compress.whole_first import (
+from fedlocal.slots.compress.shifted import (
     FirstMessage,
+    Shifted,
     WholeFirstUplink,
     is_first_uncompressed,
+    strip_error_feedback,
 )
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing.shifted_mean import ShiftedMean

@@ -21,11 +21,12 @@ from dataclasses import replace
 
 from fedlocal.slots import Compressor, Rate
 from fedlocal.slots.compress import Contractive, TopK
-from fedlocal.slots.compress.shifted import ShiftedBroadcast, strip_error_feedback
-from fedlocal.slots.compress.whole_first import (
+from fedlocal.slots.compress.shifted import (
     FirstMessage,
+    ShiftedBroadcast,
     WholeFirstBroadcast,
     is_first_uncompressed,
+    strip_error_feedback,
 )
 from fedlocal.slots.strategy import Strategy
 

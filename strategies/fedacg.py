@@ -26,7 +26,7 @@ from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.correction import Proximal
 from fedlocal.slots.inner.sgd import check_momentum, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
-from fedlocal.slots.outer.momentum import RoundMomentum
+from fedlocal.slots.outer.base import RoundMomentum
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import weighted_mean

@@ -24,7 +24,7 @@ from fedlocal.slots import OuterOptimiser, Period, Rate, Round
 from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.inner.sgd import check_momentum, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
-from fedlocal.slots.outer.momentum import RoundMomentum
+from fedlocal.slots.outer.base import RoundMomentum
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number

@@ -29,7 +29,7 @@ from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.quotients import QuotientWeights
+from fedlocal.vectors.rows import QuotientWeights
 from fedlocal.vectors.trees import Tree
 
 

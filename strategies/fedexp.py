@@ -20,10 +20,10 @@ from typing import NamedTuple
 from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round
+from fedlocal.slots.capabilities import ReadsMeanSquare
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
-from fedlocal.slots.reads_sums import ReadsMeanSquare
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.lengths import l2_norm

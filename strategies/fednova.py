@@ -34,13 +34,13 @@ from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round
 from fedlocal.slots.capabilities import Elementwise
-from fedlocal.slots.correction.proximal import Proximal
+from fedlocal.slots.correction.penalties import Proximal
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.outer import SlowMomentum
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
-from fedlocal.vectors.quotients import QuotientWeights
+from fedlocal.vectors.rows import QuotientWeights
 from fedlocal.vectors.trees import Tree, is_absent
 
 

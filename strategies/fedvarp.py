@@ -21,7 +21,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.slots import Guarantee, Mixing, Period, Rate, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.outer import OuterSGD

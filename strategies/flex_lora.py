@@ -23,7 +23,7 @@ from torch import Tensor
 
 from fedlocal.slots import Period, Rate, Round
 from fedlocal.slots.adapters import Adapters, Optimiser, local_optimiser
-from fedlocal.slots.adapters.products import MeanOfProducts
+from fedlocal.slots.adapters.base import MeanOfProducts
 from fedlocal.slots.compress import has_error_feedback
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.period import period_of

@@ -26,7 +26,7 @@ from torch import Tensor
 from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
-from fedlocal.slots.mixing.groups import cluster_by_direction
+from fedlocal.slots.mixing.regions import cluster_by_direction
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_integer, check_number

@@ -29,9 +29,9 @@ from torch import Tensor
 from fedlocal.slots import Correction, Guarantee, Period, Rate, Round, View
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Cooperative, Graph, as_graph
-from fedlocal.slots.mixing.cooperative import AuxiliaryModels
+from fedlocal.slots.mixing.gossip import AuxiliaryModels
 from fedlocal.slots.mixing.graph import GraphLike, compute_gossip_update
-from fedlocal.slots.mixing.per_client_controls import PerClient
+from fedlocal.slots.mixing.on_graph import PerClient
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number

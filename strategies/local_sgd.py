@@ -16,7 +16,7 @@ learning-rate schedule is `fedlocal.slots.inner.stich_rate`.
 
 from fedlocal.slots import Period, Rate
 from fedlocal.slots.inner import Buffers, sgd
-from fedlocal.slots.inner.averaged import WeightedIterate
+from fedlocal.slots.inner.wrappers import WeightedIterate
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy

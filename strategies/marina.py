@@ -36,10 +36,11 @@ from fedlocal.slots import Compressor, Correction, Field, Guarantee, Rate, Reads
 from fedlocal.slots.compress import QSGD, OptionalField
 from fedlocal.slots.compress.shifted import (
     ShiftState,
+    Steered,
+    UplinkControl,
     check_optional_fraction,
     unwrap_and_require_unbiased,
 )
-from fedlocal.slots.compress.steered import Steered, UplinkControl
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing.shifted_mean import ShiftedMean

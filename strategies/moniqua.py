@@ -25,18 +25,20 @@ from typing import Literal, get_args
 import torch
 from torch import Tensor
 
-from fedlocal.objective.widening import widen_to_float32
+from fedlocal.objective.precision import widen_to_float32
 from fedlocal.slots import Compressor, Field, Rate, Round
 from fedlocal.slots.capabilities import LocalRound, SharesNoise
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Graph, as_graph, check_graph
 from fedlocal.slots.mixing.graph import GraphLike
-from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, maybe_move_gossip_to_clients
 from fedlocal.slots.mixing.on_graph import (
     MESSAGE_STREAM,
     EncodedOnGraph,
+    NodeMemory,
+    OnClients,
     check_gossip_step,
     draw_shared_uniforms,
+    maybe_move_gossip_to_clients,
 )
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy

@@ -29,9 +29,8 @@ from dataclasses import replace
 from fedlocal.slots import Compressor, Period, Rate
 from fedlocal.slots.compress import BinMeans, PerLayer, decayed_feedback
 from fedlocal.slots.compress.base import Identity
-from fedlocal.slots.inner.adamw import DecayedParameters
+from fedlocal.slots.inner.adamw import DecayedParameters, Muon
 from fedlocal.slots.inner.base import Buffers
-from fedlocal.slots.inner.muon import Muon
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.strategy import Strategy
 

@@ -29,9 +29,13 @@ from fedlocal.slots.inner.adamw import DecayedParameters
 from fedlocal.slots.inner.sgd import check_momentum, reject_unsupported_options
 from fedlocal.slots.mixing import RandomPairs, check_graph
 from fedlocal.slots.mixing.graph import build_adjacency, compute_gossip_update
-from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, maybe_move_gossip_to_clients
-from fedlocal.slots.mixing.on_graph import OnGraph
-from fedlocal.slots.mixing.per_client_controls import PerClient
+from fedlocal.slots.mixing.on_graph import (
+    NodeMemory,
+    OnClients,
+    OnGraph,
+    PerClient,
+    maybe_move_gossip_to_clients,
+)
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.outer.base import OuterState
 from fedlocal.slots.strategy import Strategy

@@ -37,7 +37,7 @@ from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner.sgd import check_momentum, sgd
 from fedlocal.slots.mixing import OwnModels
 from fedlocal.slots.mixing.gossip import build_gossip_compressor
-from fedlocal.slots.outer.momentum import RoundMomentum
+from fedlocal.slots.outer.base import RoundMomentum
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number

@@ -25,8 +25,12 @@ from torch import Tensor
 
 from fedlocal.slots import Compressor, Correction, Guarantee, Period, Rate, ReadsSums, Round, View
 from fedlocal.slots.compress import QSGD
-from fedlocal.slots.compress.shifted import ShiftState, unwrap_and_require_unbiased
-from fedlocal.slots.compress.steered import Steered, UplinkControl
+from fedlocal.slots.compress.shifted import (
+    ShiftState,
+    Steered,
+    UplinkControl,
+    unwrap_and_require_unbiased,
+)
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing.shifted_mean import ShiftedMean

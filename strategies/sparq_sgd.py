@@ -25,10 +25,11 @@ from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph
 from fedlocal.slots.mixing.gossip import (
     CompressedGossip,
+    GossipStep,
+    SparqStep,
     build_gossip_compressor,
     resolve_gossip_step_size,
 )
-from fedlocal.slots.mixing.gossip_step import GossipStep, SparqStep
 from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy

@@ -28,7 +28,7 @@ from fedlocal.slots.inner.adamw import DecayedParameters
 from fedlocal.slots.inner.base import Buffers
 from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import Weights
-from fedlocal.slots.mixing.senders import MeanOver, MeanOverSenders, check_mean_over
+from fedlocal.slots.mixing.partial import MeanOver, MeanOverSenders, check_mean_over
 from fedlocal.slots.strategy import Strategy
 
 from .diloco import diloco

@@ -14,7 +14,7 @@ Differences from the paper: the same as for `sparq_sgd`.
 """
 
 from fedlocal.slots import Compressor, Period, Rate
-from fedlocal.slots.mixing.gossip_step import GossipStep
+from fedlocal.slots.mixing.gossip import GossipStep
 from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.strategy import Strategy
 

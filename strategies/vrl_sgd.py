@@ -33,7 +33,7 @@ loss.
 
 The paper has no compression. Two additions are our variant, without a proof: `drift_rate` scales
 the update of Delta_i, and behind a lossy downlink the server removes the effect of the mean Delta_i
-from its broadcast (`fedlocal/slots/correction/mean_drift.py`).
+from its broadcast (`fedlocal/slots/correction/drift.py`).
 """
 
 from dataclasses import dataclass
@@ -45,7 +45,7 @@ from torch import Tensor
 from fedlocal.slots import Compressor, Guarantee, Rate, View
 from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.compress.base import Identity
-from fedlocal.slots.correction.damping import Damped
+from fedlocal.slots.correction.drift import Damped
 from fedlocal.slots.inner import Buffers, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import SwitchPeriod

@@ -16,7 +16,7 @@ dtype: float64
 checkpoint: {every: "${rounds}"}
 extensions:
   minimum:
-    _target_: fedlocal.rounds.extensions.known_minimum.KnownMinimum
+    _target_: fedlocal.rounds.extensions.columns.KnownMinimum
     problem:
       _target_: fedlocal.data.quadratic
       num_clients: ${K}

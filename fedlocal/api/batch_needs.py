@@ -2,12 +2,12 @@
 
 from fedlocal.api.definition import Algorithm, Environment, Problem
 from fedlocal.api.run_data import RunData
-from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
+from fedlocal.data.clients.batches import BatchSize, get_client_batch_size
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.objective import Loss
 from fedlocal.objective.augment import NoAugment
-from fedlocal.objective.context_argument import get_loss_name, takes_context
+from fedlocal.objective.loss_context import get_loss_name, takes_context
 from fedlocal.objective.network.forward import Task
 from fedlocal.rounds.attacks import DataAttack
 from fedlocal.rounds.privacy.example import ExamplePrivacy

@@ -10,8 +10,8 @@ from typing import Any, Literal
 import torch
 from torch import nn
 
-from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batch_sizes import check_batch_size
+from fedlocal.data.clients.batches import check_batch_size
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.clients.sequences import BatchOrder, check_batch_order
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.methods.method import Method as CustomMethod  # `Method` forwards to `Algorithm`
@@ -23,20 +23,25 @@ from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.rounds.attacks import Attack
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.extensions.availability import Availability, AvailabilityFilter
+from fedlocal.rounds.extensions.availability import (
+    Availability,
+    AvailabilityFilter,
+    DropOut,
+    Failures,
+    check_participation,
+)
 from fedlocal.rounds.extensions.base import Extension
 from fedlocal.rounds.extensions.deadline import Deadline, DeadlineCutoff
-from fedlocal.rounds.extensions.faults import DropOut, Failures, check_participation
 from fedlocal.rounds.extensions.guard import Guard, create_guard_extension
 from fedlocal.rounds.goal import Goal
+from fedlocal.rounds.interfaces import Runtime
 from fedlocal.rounds.metrics import CLIENT_ACCURACY
 from fedlocal.rounds.privacy import ExamplePrivacy, Privacy
 from fedlocal.rounds.privacy.accounting import PrivacyCost
-from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots import Companion, Mixing, Sampling, Strategy
 from fedlocal.slots.period import Epochs
-from fedlocal.slots.period.around import find_period_of_type
+from fedlocal.slots.period.adaptive import find_period_of_type
 from fedlocal.utils.checks import check_integer, check_seed, check_types
 
 

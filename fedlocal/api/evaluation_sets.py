@@ -6,7 +6,7 @@ from torch import Tensor
 
 from fedlocal.api.run_data import RunData
 from fedlocal.data.arrays import match_device_and_float_dtype
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.examples import (
     convert_like_training_data,
     examples_to_tensors,

@@ -5,22 +5,22 @@ from typing import Any
 
 import torch
 
-from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batch_sizes import BatchSize
+from fedlocal.data.clients.batches import BatchSize
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
 from fedlocal.objective.checks.accumulation_check import explain_inexact_accumulation
-from fedlocal.objective.checks.trial_memory import (
+from fedlocal.objective.checks.dry_run import (
     compute_gradient_check_batch_limit,
     run_check_or_skip_on_oom,
 )
-from fedlocal.objective.steps.accumulation import needs_micro_batches
-from fedlocal.objective.steps.target_weights import is_standard_cross_entropy
-from fedlocal.rounds.extensions.diagnostics import GRADIENT_COLUMNS, Diagnostics
-from fedlocal.rounds.runtime_interface import FULL_BATCH_CHUNK_SIZE
+from fedlocal.objective.steps.batch_reader import is_standard_cross_entropy
+from fedlocal.objective.steps.micro_batches import needs_micro_batches
+from fedlocal.rounds.extensions.columns import GRADIENT_COLUMNS, Diagnostics
+from fedlocal.rounds.interfaces import FULL_BATCH_CHUNK_SIZE
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Distributed, Loop, Vmapped
-from fedlocal.utils.memory import read_available_memory
+from fedlocal.utils.machine.memory import read_available_memory
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

@@ -8,14 +8,14 @@ from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.methods.hooks import HOOKS
 from fedlocal.methods.method import Method, are_replies_trained_models, overrides_hook
 from fedlocal.methods.protocol import is_model_poisoning_attack
-from fedlocal.objective.context_argument import takes_context
+from fedlocal.objective.loss_context import takes_context
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.runtime import Distributed, resolve_runtime
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.custom_checks import suggest_fix_for_misnamed_hook
 from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
 from fedlocal.utils.run_warnings import warn
-from fedlocal.utils.signatures import read_signature
+from fedlocal.utils.user_code import read_signature
 
 _TRAIN_HOOK_ADVICE = "its train hook takes the local steps; write this there"
 _PERSONAL_STATE_ADVICE = (

@@ -27,7 +27,7 @@ from fedlocal.api.run_data import open_run_datasets
 from fedlocal.api.scoring_trial import ScoringDryRun
 from fedlocal.api.task_trial import create_template_tensor, infer_task_and_loss
 from fedlocal.data.arrays import as_tensor, match_device_and_float_dtype
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import materialize_if_streamed
 from fedlocal.data.lazy.sources import ExampleSet, Source
@@ -36,39 +36,41 @@ from fedlocal.methods.clients import LocalClients
 from fedlocal.methods.evaluation import is_higher_better
 from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
-from fedlocal.objective.checks.micro_batch_check import (
+from fedlocal.objective.augment import Augment, DenseTargets, NoAugment, detect_per_pixel_targets
+from fedlocal.objective.checks.accumulation_check import (
     ACCUMULATION_CHECK,
     check_micro_batch_gradients,
 )
-from fedlocal.objective.checks.set_sample import select_batch_indices
-from fedlocal.objective.checks.trial_examples import select_diverse_batch
-from fedlocal.objective.checks.trial_memory import run_check_or_skip_on_oom
-from fedlocal.objective.dense_targets import detect_per_pixel_targets
+from fedlocal.objective.checks.dry_run import run_check_or_skip_on_oom
+from fedlocal.objective.checks.set_sample import select_batch_indices, select_diverse_batch
+from fedlocal.objective.network.frozen import is_quantized
 from fedlocal.objective.network.model import (
     check_model,
     copy_model_to_device,
     freeze_parameters,
     parse_dtype,
 )
-from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.rounds.attacks import Attack, DataAttack
 from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.rounds.evaluations.client_scores import select_evaluated_clients
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
 from fedlocal.rounds.evaluations.scoring import Evaluate, sample_train_loss_examples
 from fedlocal.rounds.extensions.attack import find_honest_example_indices, select_honest_clients
-from fedlocal.rounds.extensions.faults import DropOut
+from fedlocal.rounds.extensions.availability import DropOut
 from fedlocal.rounds.extensions.guard import Guard
-from fedlocal.rounds.goal import Goal, KeepBest, choose_selection_column, resolve_min_max_mode
+from fedlocal.rounds.goal import (
+    COST_FIELDS,
+    Goal,
+    KeepBest,
+    choose_selection_column,
+    resolve_min_max_mode,
+)
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots.period import period_of
 from fedlocal.utils.checks import check_integer
-from fedlocal.utils.device import pick_device
-from fedlocal.utils.model_size import check_model_fits_in_memory
-from fedlocal.utils.signatures import read_signature
-from fedlocal.vectors.global_rng import use_global_seed
+from fedlocal.utils.machine.device import check_model_fits_in_memory, pick_device
+from fedlocal.utils.user_code import read_signature
+from fedlocal.vectors.rng import use_global_seed
 
 # Hooks that may change how batches and targets are passed to the model.
 _BATCH_HANDLING_HOOKS = ("train", "evaluate", "setup_server", "setup_client")

@@ -9,13 +9,13 @@ from torch import Tensor, nn
 
 from fedlocal.api.definition import Algorithm, Environment
 from fedlocal.api.run_checks import check_cohort_size
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.batches import PoisonedData
+from fedlocal.methods.messages import UpdateLink
 from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.methods.protocol import OPTIMIZERS, RunProtocol, is_model_poisoning_attack
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.methods.updates import UpdateLink
 from fedlocal.rounds.attacks import DataAttack
 from fedlocal.rounds.extensions.attack import assign_byzantine_clients, poison_examples
 from fedlocal.slots import Compressor, InnerOptimiser, Rate

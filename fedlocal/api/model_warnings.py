@@ -8,10 +8,9 @@ from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.objective.layout import BATCH_NORMS
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.record.mentions import find_mentioned_names
-from fedlocal.slots.correction.weight_decay import decay_of
-from fedlocal.slots.custom import walk_fields
-from fedlocal.utils.deviations import refuse_deviation
-from fedlocal.utils.run_warnings import get_logger, warn
+from fedlocal.slots.component import walk_fields
+from fedlocal.slots.correction.penalties import decay_of
+from fedlocal.utils.run_warnings import get_logger, refuse_deviation, warn
 
 log = get_logger(__name__)
 

@@ -18,9 +18,9 @@ from fedlocal.objective.checks.trimming_check import is_sensitive_to_padding
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.model import check_model, copy_model_to_device, parse_dtype
 from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.rounds.cohort_runner import tune_malloc_for_large_models
+from fedlocal.rounds.cohorts.runner import tune_malloc_for_large_models
 from fedlocal.slots import Strategy
-from fedlocal.utils.device import pick_device
+from fedlocal.utils.machine.device import pick_device
 
 
 def build_run_objective(

@@ -13,9 +13,9 @@ from fedlocal.rounds.in_flight import count_resting_clients
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import GroupsArrivals, ScalesSteps
-from fedlocal.slots.period.around import find_period_of_type
-from fedlocal.utils.plurals import format_count
+from fedlocal.slots.period.adaptive import find_period_of_type
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.text import format_count
 from fedlocal.vectors.trees import leaves
 
 log = get_logger(__name__)

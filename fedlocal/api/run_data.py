@@ -6,13 +6,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedlocal.api.definition import Algorithm, Observation, Problem
-from fedlocal.data.clients import Clients, PreparedClients, are_all_clients_remote
-from fedlocal.data.clients.batch_sizes import (
+from fedlocal.data.clients.batches import (
     BatchSize,
     assign_batch_sizes,
     is_per_client_batch_size,
     list_batch_sizes,
 )
+from fedlocal.data.clients.clients import Clients, PreparedClients, are_all_clients_remote
 from fedlocal.data.clients.loaders import apply_loader_options
 from fedlocal.data.examples import reject_list_of_test_sets, validate_client_datasets
 from fedlocal.data.held_out import HeldOut, hold_out_client_examples, list_clients_with_test_sets
@@ -20,7 +20,7 @@ from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.opening import DatasetOpener, JoinedDatasets, warn_of_random_eval_transforms
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.loaders.class_lists import check_class_lists
-from fedlocal.data.loaders.huggingface_identifiers import check_identifier_columns
+from fedlocal.data.loaders.hub.columns import check_identifier_columns
 from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.rounds.evaluations.scoring import Evaluate, Examples
 from fedlocal.utils.arrays import IntArray

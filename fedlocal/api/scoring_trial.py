@@ -12,17 +12,16 @@ from torch import Tensor, nn
 from fedlocal.api.run_data import RunData
 from fedlocal.data.lazy.sources import Source
 from fedlocal.objective import Loss
-from fedlocal.objective.checks.dry_run import TRIAL_SEED, copy_model_sharing_frozen
-from fedlocal.objective.checks.set_sample import select_batch_indices
-from fedlocal.objective.checks.trial_examples import trim_trailing_padding
-from fedlocal.objective.checks.trial_memory import (
+from fedlocal.objective.checks.dry_run import (
+    TRIAL_SEED,
     compute_forward_check_batch_limit,
+    copy_model_sharing_frozen,
     run_check_or_skip_on_oom,
     suppress_errors_except_oom,
 )
+from fedlocal.objective.checks.set_sample import select_batch_indices, trim_trailing_padding
 from fedlocal.objective.network.forward import Task, take_scalar_loss
 from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
-from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.evidence import (
     ScoringEvidence,
     compute_perturbed_outputs,
@@ -30,11 +29,11 @@ from fedlocal.objective.scoring.evidence import (
     is_in_unit_range,
 )
 from fedlocal.objective.scoring.inference import infer_scoring
-from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.objective.steps.trimming import Trimming
+from fedlocal.objective.scoring.settings import Decision, Scoring
+from fedlocal.objective.steps.batch_reader import Trimming
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.global_rng import use_global_seed
+from fedlocal.vectors.rng import use_global_seed
 
 log = get_logger(__name__)
 

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from fedlocal.models.causal import CausalLM
 from fedlocal.models.decoder import GPT
-from fedlocal.objective.steps.target_weights import is_mean_over_tokens
-from fedlocal.utils.deviations import refuse_deviation
+from fedlocal.objective.steps.batch_reader import is_mean_over_tokens
+from fedlocal.utils.run_warnings import refuse_deviation
 
 # Number of evenly spaced sequences to check, and the fewest targets that rule out a chance match.
 _SAMPLED_SEQUENCES = 256

@@ -1,10 +1,13 @@
 """Validate the metric that a goal or best-round selection monitors, and find its direction."""
 
-from fedlocal.rounds.directions import TRAIN_OBJECTIVE, infer_higher_is_better
+from fedlocal.rounds.evaluations.columns import TRAIN_OBJECTIVE, infer_higher_is_better
+from fedlocal.rounds.evaluations.state_scores import (
+    get_evaluation_column_directions,
+    list_held_out_sets,
+)
 from fedlocal.rounds.goal import Mode, describe_missing_set, resolve_min_max_mode
 from fedlocal.rounds.metrics import LOCAL_LOSS, is_user_metric_column
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.state_scores import get_evaluation_column_directions, list_held_out_sets
 from fedlocal.utils.checks import did_you_mean
 
 

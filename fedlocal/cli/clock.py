@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from fedlocal.report.runs import note_unfinished_runs, read_runs
-from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.checks import parse_bandwidth
 from fedlocal.utils.outputs import escape_unencodable_output
-from fedlocal.utils.units import parse_bandwidth
+from fedlocal.utils.text import escape_control_characters
 
 if TYPE_CHECKING:
     from fedlocal.rounds.clock.fitted import FittedClock

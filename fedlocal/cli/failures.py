@@ -14,16 +14,9 @@ from hydra.types import RunMode
 
 from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.jobs.job_names import format_varying_settings
-from fedlocal.utils.busy_files import delete_file, delete_folder
-from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.deviations import DeviationRefused
-from fedlocal.utils.errors import HookError, list_causes
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.folder_lock import is_folder_locked
-from fedlocal.utils.launchers import get_rank
-from fedlocal.utils.memory import is_out_of_memory
-from fedlocal.utils.rank_error import RankError
-from fedlocal.utils.run_layout import (
+from fedlocal.utils.checks import HookError, RankError, did_you_mean, list_causes
+from fedlocal.utils.files.folder_lock import is_folder_locked
+from fedlocal.utils.files.run_layout import (
     ERROR,
     FAILED,
     HYDRA_RECORDS,
@@ -31,7 +24,11 @@ from fedlocal.utils.run_layout import (
     SUMMARY,
     SWEEP,
 )
-from fedlocal.utils.run_warnings import WarningLog
+from fedlocal.utils.files.writing import delete_file, delete_folder
+from fedlocal.utils.machine.launchers import get_rank
+from fedlocal.utils.machine.memory import is_out_of_memory
+from fedlocal.utils.run_warnings import DeviationRefused, WarningLog
+from fedlocal.utils.text import escape_control_characters
 from fedlocal.utils.user_code import FEDLOCAL_FOLDERS, is_user_file
 
 # Warnings about the command line, which concern all of its jobs.

@@ -6,7 +6,7 @@ from typing import Any
 
 from fedlocal.config.job import Job
 from fedlocal.config.run_banner import print_run_banner
-from fedlocal.data.folds import Site
+from fedlocal.data.held_out import Site
 from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.migrations import read_stored
 from fedlocal.report.analysis.comparable import SCORE_MEANINGS, mask_incomparable_metrics
@@ -23,11 +23,11 @@ from fedlocal.rounds.goal import Goal, find_budget
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_bar import format_round_metrics, format_round_speed
-from fedlocal.runtime.explanation import format_execution_notice
-from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.runtime.vmapped import format_execution_notice
+from fedlocal.utils.files.run_layout import SUMMARY
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.published import PUBLISHED
-from fedlocal.utils.run_layout import SUMMARY
+from fedlocal.utils.text import escape_control_characters
 
 
 def print_job_startup_notes(job: Job, run_metadata: dict[str, Any], sweep_name: str | None) -> None:

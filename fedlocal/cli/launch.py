@@ -15,8 +15,8 @@ from fedlocal.cli.sweep_jobs import Plan
 from fedlocal.config.key_roles import MATCHED_JOBS
 from fedlocal.config.overrides import drop_transient_overrides, list_overrides, override_key
 from fedlocal.jobs.job_names import VARYING_KEY
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.run_layout import ORIGIN, SWEEP
+from fedlocal.utils.files.run_layout import ORIGIN, SWEEP
+from fedlocal.utils.files.writing import write_atomically
 
 
 def launch_plan(sweep: Sweep, launcher: Launcher, plan: Plan, grid: Sequence[Overrides]) -> None:

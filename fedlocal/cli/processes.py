@@ -21,9 +21,13 @@ import fedlocal.config.build
 import fedlocal.jobs.run
 import fedlocal.report.show  # noqa: F401
 from fedlocal.runtime.thread_count import divide_threads_among_processes
-from fedlocal.utils.device import MEMORY_SHARE_VARIABLE
-from fedlocal.utils.gpu_assignment import GpuPool, GpuShare, measure_free_gpu_fractions
-from fedlocal.utils.interrupt import INTERRUPT_SIGNALS, Interrupted, defer_signals
+from fedlocal.utils.machine.device import (
+    MEMORY_SHARE_VARIABLE,
+    GpuPool,
+    GpuShare,
+    measure_free_gpu_fractions,
+)
+from fedlocal.utils.machine.interrupt import INTERRUPT_SIGNALS, Interrupted, defer_signals
 
 # A job takes the list of deferred signals, which may grow while the job runs.
 type Job[T] = Callable[[list[int]], T]

@@ -27,7 +27,9 @@ from fedlocal.config.overrides import (
 from fedlocal.jobs.provenance import has_rounds, load_origin
 from fedlocal.jobs.stored_settings import LENGTH_KEYS, locate_stored_run
 from fedlocal.migrations import upgrade
-from fedlocal.utils.launchers import (
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.run_layout import ERROR, HYDRA_RECORDS, ORIGIN, STORED_CONF, SWEEP
+from fedlocal.utils.machine.launchers import (
     RANK_VARIABLE,
     TASK_GROUP_VARIABLE,
     WORLD_SIZE_VARIABLE,
@@ -37,8 +39,6 @@ from fedlocal.utils.launchers import (
     read_slurm_task_info,
     set_variables,
 )
-from fedlocal.utils.reading import wrap_parse_errors
-from fedlocal.utils.run_layout import ERROR, HYDRA_RECORDS, ORIGIN, STORED_CONF, SWEEP
 from fedlocal.utils.run_warnings import print_warning
 from fedlocal.utils.spelling import to_stored_spelling
 
@@ -175,7 +175,7 @@ def _broadcast_arguments(expand: Callable[[], list[str]], may_be_alone: bool) ->
     A Slurm task without the run's folder `may_be_alone`. It waits less long for rank 0, and then
     reports the missing folder.
     """
-    from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, join_process_group
+    from fedlocal.runtime.distributed import TIMEOUT_SECONDS, join_process_group
 
     try:
         join_process_group(GUESS_SECONDS if may_be_alone else TIMEOUT_SECONDS)
@@ -208,7 +208,7 @@ def _call_on_rank_zero[Result](read: Callable[[], Result]) -> Result:
 
 def broadcast_restored_settings[Result](cfg: DictConfig, restore: Callable[[], Result]) -> Result:
     """Give all ranks the changes that `restore` makes to `cfg` on rank 0, and return its result."""
-    from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, join_process_group
+    from fedlocal.runtime.distributed import TIMEOUT_SECONDS, join_process_group
 
     seconds = OmegaConf.select(cfg, "runtime.timeout_seconds")
     try:

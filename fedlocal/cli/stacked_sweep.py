@@ -11,11 +11,10 @@ from fedlocal.config.key_roles import Role, list_keys
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
+from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime, run_in_lockstep
 from fedlocal.runtime.stacked.batcher import SweepBatcher
-from fedlocal.runtime.stacked.scheduling import run_in_lockstep
 from fedlocal.tracking.wandb_sharing import activate_current_run
-from fedlocal.utils.interrupt import Interrupted
+from fedlocal.utils.machine.interrupt import Interrupted
 
 
 def enable_cross_job_batching(job: Job, config: Mapping[str, Any], folder_name: str) -> Job:

@@ -7,13 +7,17 @@ from pathlib import Path
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.jobs.provenance import has_rounds, list_source_edits, load_origin
-from fedlocal.runs.record.comparison import STALE_ADVICE, drop_accepted_edits, join_differences
 from fedlocal.runs.record.modules import list_file_edits
-from fedlocal.runs.record.record import load_record
-from fedlocal.utils.folder_lock import is_folder_locked
-from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, STALE, SUMMARY
+from fedlocal.runs.record.record import (
+    STALE_ADVICE,
+    drop_accepted_edits,
+    join_differences,
+    load_record,
+)
+from fedlocal.utils.files.folder_lock import is_folder_locked
+from fedlocal.utils.files.run_layout import METRICS_CSV, ORIGIN, STALE, SUMMARY
+from fedlocal.utils.files.writing import uses_differential_privacy
 from fedlocal.utils.run_warnings import print_warning
-from fedlocal.utils.secret_files import uses_differential_privacy
 
 
 def resolve_stale_runs(folders: Iterable[Path], is_strict: bool, reruns: bool) -> list[Path]:

@@ -20,8 +20,8 @@ from fedlocal.config.overrides import STORED_CONF_KEY, list_overrides, override_
 from fedlocal.config.search import is_search
 from fedlocal.config.stored_conf import save_config_snapshot
 from fedlocal.report.folder import check_sweep_folder
-from fedlocal.utils.folder_lock import lock_folder
-from fedlocal.utils.run_layout import STORED_CONF
+from fedlocal.utils.files.folder_lock import lock_folder
+from fedlocal.utils.files.run_layout import STORED_CONF
 
 # Requeues are limited: a job may never reach its first checkpoint.
 MAX_REQUEUES = 20

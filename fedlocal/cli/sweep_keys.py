@@ -29,10 +29,10 @@ from fedlocal.config.per_strategy import (
 )
 from fedlocal.config.stored_conf import shares_hold_out
 from fedlocal.config.target_lookup import locate_target
-from fedlocal.utils.escaping import is_number
-from fedlocal.utils.run_layout import STORED_CONF
+from fedlocal.utils.files.run_layout import STORED_CONF
 from fedlocal.utils.run_warnings import LOG_CATEGORY, silence_warnings
 from fedlocal.utils.spelling import to_stored_spelling
+from fedlocal.utils.text import is_number
 
 # The overrides of a job that decide which keys it has.
 Options = tuple[str, ...]

@@ -26,10 +26,10 @@ from fedlocal.report.choices import (
 )
 from fedlocal.report.runs import read_run
 from fedlocal.report.selection.groups import Group
-from fedlocal.rounds.cost_budget import COST_FIELDS
+from fedlocal.rounds.goal import COST_FIELDS
+from fedlocal.utils.files.run_layout import ORIGIN, SUMMARY
 from fedlocal.utils.outputs import show_lines
-from fedlocal.utils.plurals import format_count
-from fedlocal.utils.run_layout import ORIGIN, SUMMARY
+from fedlocal.utils.text import format_count
 
 # The number of each job's folder, by the job's overrides.
 _Folders = Mapping[tuple[str, ...], int]

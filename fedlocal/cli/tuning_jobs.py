@@ -19,9 +19,9 @@ from fedlocal.config.key_roles import (
 from fedlocal.config.overrides import is_under_any_key, override_key, parse_override, select_value
 from fedlocal.config.per_strategy import parse_strategy_setting
 from fedlocal.report.settings import format_setting_value
-from fedlocal.rounds.cost_budget import COST_FIELDS
+from fedlocal.rounds.goal import COST_FIELDS
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.run_layout import TUNING
+from fedlocal.utils.files.run_layout import TUNING
 from fedlocal.utils.spelling import to_stored_spelling
 
 FIRST_TUNING_SEED = 1_000_000

@@ -24,12 +24,11 @@ from fedlocal.config.unused_settings import find_unused_lr_and_step_settings
 from fedlocal.config.user_method import build_user_method
 from fedlocal.data.lazy.prefetch import prefetch_worker_scope
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
-from fedlocal.rounds.cohort import compute_scheduled_steps
+from fedlocal.rounds.cohorts.cohort import compute_scheduled_steps
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.guarantees import Timing
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
-from fedlocal.slots.inner.adamw import LayeredAdamW
-from fedlocal.slots.inner.muon import Muon
+from fedlocal.slots.inner.adamw import LayeredAdamW, Muon
 from fedlocal.slots.period import Epochs, Period, period_of
 from fedlocal.slots.sampling.base import Candidates
 from fedlocal.utils.run_warnings import silence_warnings

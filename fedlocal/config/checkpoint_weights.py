@@ -23,13 +23,12 @@ from fedlocal.migrations.weights import (
 from fedlocal.objective.checks.batch_checks import list_running_statistic_names
 from fedlocal.objective.network.model import split_shared_and_personal
 from fedlocal.objective.options import ModelOptions
-from fedlocal.objective.training_copy import copy_model_for_training
+from fedlocal.objective.placement import copy_model_for_training
 from fedlocal.rounds.run_state import RunState
-from fedlocal.runs.checkpoints.checkpoint import has_checkpoint, read_checkpoint_file
-from fedlocal.runs.checkpoints.global_weights import select_state_dict_entries
-from fedlocal.runs.checkpoints.journal import join_history
-from fedlocal.utils.reading import wrap_parse_errors
-from fedlocal.utils.run_layout import CHECKPOINT, MODEL, ORIGIN
+from fedlocal.runs.checkpoints.checkpoint import has_checkpoint, join_history, read_checkpoint_file
+from fedlocal.runs.checkpoints.weights import select_state_dict_entries
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.run_layout import CHECKPOINT, MODEL, ORIGIN
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import BufferSpec, ParamSpec
 

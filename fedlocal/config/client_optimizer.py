@@ -23,10 +23,10 @@ from fedlocal.slots.inner import SGD, Adam, AdamW, Buffers, Momentum, WeightedIt
 from fedlocal.slots.inner import sgd as plain_or_momentum
 from fedlocal.slots.inner.adamw import DecayedParameters, LayeredAdamW, restrict_weight_decay
 from fedlocal.slots.inner.base import Buffered
-from fedlocal.slots.inner.desynced import Desynced
+from fedlocal.slots.inner.wrappers import Desynced
 from fedlocal.slots.mixing.gradient_step import GradientStep, PooledGradientStep
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.signatures import read_signature
+from fedlocal.utils.user_code import read_signature
 
 OptimizerFactory = partial[Buffered]
 

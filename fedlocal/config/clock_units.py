@@ -6,7 +6,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.overrides import select_value
-from fedlocal.utils.units import Numbers, parse_bandwidth, parse_seconds
+from fedlocal.utils.checks import Numbers, parse_bandwidth, parse_seconds
 
 PARSERS: dict[str, Callable[[str], Numbers]] = {
     "clock.seconds_per_step": parse_seconds,

@@ -29,21 +29,24 @@ from fedlocal.config.overrides import omit_keys
 from fedlocal.config.partition import is_split_by_client_id
 from fedlocal.config.partitions_used import Partition
 from fedlocal.config.type_checks import can_take_parameter, select_shared_settings
-from fedlocal.data.clients import are_all_clients_remote
-from fedlocal.data.clients.batch_sizes import list_batch_sizes
+from fedlocal.data.clients.batches import list_batch_sizes
+from fedlocal.data.clients.clients import are_all_clients_remote
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.folds import Fold, Site, split_off_test_set
-from fedlocal.data.held_out import hold_out_client_examples
+from fedlocal.data.held_out import Fold, Site, hold_out_client_examples, split_off_test_set
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.opening import warn_of_random_eval_transforms
 from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.data.stratified_split import split_off_validation_set, subsample_dataset
-from fedlocal.data.tables.unprepared import RawTableDataset
+from fedlocal.data.tables.source import RawTableDataset
 from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
 from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
-from fedlocal.utils.deviations import refuse_deviation
-from fedlocal.utils.plurals import format_count
-from fedlocal.utils.run_warnings import collect_warnings, get_logger, record_warnings
+from fedlocal.utils.run_warnings import (
+    collect_warnings,
+    get_logger,
+    record_warnings,
+    refuse_deviation,
+)
+from fedlocal.utils.text import format_count
 
 log = get_logger(__name__)
 

@@ -6,7 +6,7 @@ from typing import Any
 from omegaconf import DictConfig
 
 from fedlocal.config.target_lookup import build_callable
-from fedlocal.rounds.model_metric import ModelMetric
+from fedlocal.rounds.evaluations.extra_metrics import ModelMetric
 
 
 def build_metrics(cfg: DictConfig) -> dict[str, Any]:

@@ -13,8 +13,8 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import Pixels
 from fedlocal.migrations import FORMAT, upgrade
-from fedlocal.models.image_input import ImageInput
-from fedlocal.utils.reading import read_json, wrap_parse_errors
+from fedlocal.models.adaptation import ImageInput
+from fedlocal.utils.files.reading import read_json, wrap_parse_errors
 
 _CHANNELS = (), (1,), (3,)
 # The loaders that bring files to `dataset.size`.

@@ -23,12 +23,11 @@ from fedlocal.data.tables.machines.agreement import list_encoding_parameters
 from fedlocal.data.tables.preparation import read_table_preprocessing
 from fedlocal.migrations.settings import list_image_keys
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
-from fedlocal.runs.results.adapter_only import check_not_adapter_only
-from fedlocal.utils.deviations import is_accepted, refuse_deviation
-from fedlocal.utils.reading import require_regular_file
-from fedlocal.utils.run_layout import IMAGE_FORMAT, PREPARATION, VOCABULARY
-from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.secret_files import uses_differential_privacy
+from fedlocal.runs.results.model_files import check_not_adapter_only
+from fedlocal.utils.files.reading import require_regular_file
+from fedlocal.utils.files.run_layout import IMAGE_FORMAT, PREPARATION, VOCABULARY
+from fedlocal.utils.files.writing import uses_differential_privacy
+from fedlocal.utils.run_warnings import get_logger, is_accepted, refuse_deviation
 
 # The settings with which a user states a preprocessing of their own, by its kind.
 _KEYS = {

@@ -12,15 +12,14 @@ from torch import Tensor, nn
 
 from fedlocal.config.checkpoint_weights import StoredWeights, read_run_config
 from fedlocal.migrations import upgrade
-from fedlocal.objective.network.quantized import find_quantized_layers, register_quantized_load_hook
+from fedlocal.objective.network.frozen import find_quantized_layers, register_quantized_load_hook
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.privacy.key import describe_open_rounds
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
-from fedlocal.runs.results.adapter_only import check_not_adapter_only
+from fedlocal.runs.results.model_files import check_not_adapter_only
 from fedlocal.runs.results.model_privacy import Guarantee
-from fedlocal.utils.deviations import refuse_deviation
-from fedlocal.utils.reading import read_json, require_regular_file, wrap_parse_errors
-from fedlocal.utils.run_layout import (
+from fedlocal.utils.files.reading import read_json, require_regular_file, wrap_parse_errors
+from fedlocal.utils.files.run_layout import (
     CHECKPOINT,
     LEDGER,
     MODEL,
@@ -28,7 +27,7 @@ from fedlocal.utils.run_layout import (
     STATE,
     SUMMARY,
 )
-from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.run_warnings import get_logger, refuse_deviation
 
 log = get_logger(__name__)
 

@@ -12,18 +12,18 @@ from numpy.typing import NDArray
 from fedlocal.config.data_function import DataFunction
 from fedlocal.config.image_format import ImageFormat
 from fedlocal.config.partitions_used import Partition, multiplicity
-from fedlocal.data.folds import Fold, Site
+from fedlocal.data.held_out import Fold, Site
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
-from fedlocal.data.tables.machines.schema import Schema
+from fedlocal.data.tables.machines.agreement import Schema
 from fedlocal.data.tables.overview import Overview
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.terms import Term
 from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.interfaces import Runtime
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
-from fedlocal.runs.record.layers import NetworkDescription
+from fedlocal.runs.record.values import NetworkDescription
 
 
 @runtime_checkable

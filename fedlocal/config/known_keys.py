@@ -9,7 +9,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.utils.reading import read_text
+from fedlocal.utils.files.reading import read_text
 
 # A module, and a name in it.
 DOTTED_NAME = re.compile(r"(?!\d)\w+(\.(?!\d)\w+)+")

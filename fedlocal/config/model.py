@@ -16,23 +16,22 @@ from fedlocal.config.known_keys import SHARED_MODEL_KEYS
 from fedlocal.config.overrides import omit_keys
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.type_checks import select_shared_settings
-from fedlocal.data.clients import are_all_clients_remote
+from fedlocal.data.clients.clients import are_all_clients_remote
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import Pixels
+from fedlocal.models.adaptation import ImageInput
 from fedlocal.models.causal import CausalLM, causal_lm
-from fedlocal.models.image_input import ImageInput
 from fedlocal.objective import Loss
 from fedlocal.objective.criteria import BinaryCrossEntropy
 from fedlocal.objective.network.memory_options import apply_memory_options
 from fedlocal.objective.options import ModelOptions
-from fedlocal.runs.results.adapter_only import mark_for_adapter_only_saving
-from fedlocal.utils.deviations import refuse_deviation
-from fedlocal.utils.model_size import guard_parameter_memory
-from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.signatures import read_signature
+from fedlocal.runs.results.model_files import mark_for_adapter_only_saving
+from fedlocal.utils.machine.device import guard_parameter_memory
+from fedlocal.utils.run_warnings import get_logger, refuse_deviation
+from fedlocal.utils.user_code import read_signature
 
 log = get_logger(__name__)
 

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.config.option_files import read_installed_file
-from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.text import format_count
 
 if TYPE_CHECKING:
     from fedlocal.data.dataset import Dataset

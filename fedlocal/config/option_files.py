@@ -16,7 +16,7 @@ from omegaconf import OmegaConf
 
 from fedlocal.config.known_keys import parse_import_path
 from fedlocal.config.nesting import check_yaml_depth
-from fedlocal.utils.reading import read_text
+from fedlocal.utils.files.reading import read_text
 
 # The provider of the user's files.
 USER = "user"

@@ -15,8 +15,8 @@ from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal.config.known_keys import OPTIONAL_KEYS, is_builtin_target, parse_import_path
 from fedlocal.config.nesting import check_override_depth
-from fedlocal.utils.escaping import is_number
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.text import is_number
 
 # The keys that locate config files: the user's folders, a sweep's copy of conf/, and the
 # origin.json of a run that `resume=` continues.

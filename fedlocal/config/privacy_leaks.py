@@ -13,8 +13,8 @@ from fedlocal.config.data import VALIDATION_FRACTION_KEY
 from fedlocal.config.initial_weights import locate_weights, read_checkpoint_guarantee
 from fedlocal.config.known_keys import SHARED_DATASET_KEYS
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.tables.public_file import read_public_column_metadata
-from fedlocal.data.tables.unprepared import RawTableDataset
+from fedlocal.data.tables.public import read_public_column_metadata
+from fedlocal.data.tables.source import RawTableDataset
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.migrations import read_stored
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
@@ -25,11 +25,10 @@ from fedlocal.rounds.privacy.key import has_secret_key
 from fedlocal.rounds.privacy.leakage import build_infinite_privacy_cost
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import UNPROTECTED, get_dp_guarantee, read_dp_guarantee
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.checksums import verify_checksum
-from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.run_layout import CHECKSUMS, PUBLIC_TEMPLATE, SUMMARY
-from fedlocal.utils.secret_files import uses_differential_privacy
+from fedlocal.utils.files.checksums import verify_checksum
+from fedlocal.utils.files.reading import FileRefused
+from fedlocal.utils.files.run_layout import CHECKSUMS, PUBLIC_TEMPLATE, SUMMARY
+from fedlocal.utils.files.writing import uses_differential_privacy, write_atomically
 
 BUILTIN_DATASET_PREFIX = "fedlocal.data."
 # Keys that locate the files of built-in datasets.

@@ -14,7 +14,7 @@ from omegaconf import DictConfig, ListConfig, OmegaConf
 
 from fedlocal.config.option_files import list_installed_files
 from fedlocal.config.search import choose_search_direction
-from fedlocal.utils.run_layout import HYDRA_RECORDS, ORIGIN
+from fedlocal.utils.files.run_layout import HYDRA_RECORDS, ORIGIN
 
 # Characters that are special in a path, in a shell or on Windows.
 SPECIAL_CHARACTERS = re.compile(r"[^\w.-]+")

@@ -8,28 +8,27 @@ from fedlocal.config.job import Job
 from fedlocal.config.redundancy import describe_partition
 from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.rounds.attacks import NoAttack
-from fedlocal.rounds.extensions.attack import get_attack
-from fedlocal.rounds.extensions.base import has_synchronous_rounds
-from fedlocal.rounds.goal import find_budget
-from fedlocal.rounds.memory_needs import (
+from fedlocal.rounds.cohorts.memory_needs import (
     can_stream_groups,
     list_individual_update_readers,
     list_old_state_readers,
 )
+from fedlocal.rounds.extensions.attack import get_attack
+from fedlocal.rounds.extensions.base import has_synchronous_rounds
+from fedlocal.rounds.goal import find_budget
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_checks import list_snapshot_keeping_callbacks
-from fedlocal.runs.results.devices import describe_devices
+from fedlocal.runs.results.summary import describe_devices
 from fedlocal.runtime.distributed import can_shard_clients
 from fedlocal.slots import Period
 from fedlocal.slots.capabilities import DrawsEpochs
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
-from fedlocal.slots.period.around import Grace, PeriodWrapper
-from fedlocal.slots.period.divided import Divided
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.opt_in import find_method_owner_with_mixin
+from fedlocal.slots.period.adaptive import Grace, PeriodWrapper
+from fedlocal.slots.period.schedules import Divided
 from fedlocal.utils.outputs import NOTICES
-from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import record_warning
+from fedlocal.utils.text import escape_control_characters, format_count
+from fedlocal.utils.user_code import find_method_owner_with_mixin
 from fedlocal.vectors.running_sums import is_too_large_to_stack
 from fedlocal.vectors.trees import leaves
 

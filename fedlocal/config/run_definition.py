@@ -24,10 +24,10 @@ from fedlocal.objective.metrics import Evaluated, MeanAbsoluteError, MeanSquared
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.clock.arrivals import RealClock, StoredClock
+from fedlocal.rounds.evaluations.columns import FILE_UNITS_SUFFIX
 from fedlocal.rounds.goal import choose_selection_column
+from fedlocal.rounds.interfaces import Runtime
 from fedlocal.rounds.privacy.base import GaussianNoise
-from fedlocal.rounds.runtime_interface import Runtime
-from fedlocal.rounds.score_columns import FILE_UNITS_SUFFIX
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import did_you_mean

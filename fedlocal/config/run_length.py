@@ -18,15 +18,14 @@ from fedlocal.config.schedule_horizon import (
 )
 from fedlocal.methods.method import Method
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
-from fedlocal.rounds.cohort import compute_scheduled_steps
-from fedlocal.rounds.cost_budget import COST_FIELDS, is_budget_goal
+from fedlocal.rounds.cohorts.cohort import compute_scheduled_steps
+from fedlocal.rounds.goal import COST_FIELDS, is_budget_goal
 from fedlocal.rounds.metrics import LOCAL_LOSS
 from fedlocal.slots.period import Epochs, Period, period_of
-from fedlocal.slots.period.adacomm import AdaComm
-from fedlocal.slots.period.around import iter_nested_periods
+from fedlocal.slots.period.adaptive import AdaComm, iter_nested_periods
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.files.writing import uses_differential_privacy
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.secret_files import uses_differential_privacy
 
 log = get_logger(__name__)
 

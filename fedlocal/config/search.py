@@ -13,17 +13,17 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.migrations import read_stored
-from fedlocal.rounds.cost_budget import is_budget_goal
-from fedlocal.rounds.directions import find_metric_direction
+from fedlocal.rounds.evaluations.columns import find_metric_direction
 from fedlocal.rounds.goal import (
     VALIDATION_ACCURACY,
     Goal,
     KeepBest,
     choose_selection_column,
     find_budget,
+    is_budget_goal,
     is_larger_better,
 )
-from fedlocal.utils.run_layout import SUMMARY
+from fedlocal.utils.files.run_layout import SUMMARY
 
 if TYPE_CHECKING:
     from fedlocal.methods.simulation import AnySimulation

@@ -24,12 +24,11 @@ from fedlocal.config.known_keys import (
     has_custom_dataset_loader,
 )
 from fedlocal.config.target_lookup import locate_target
-from fedlocal.data.clients.batch_sizes import check_batch_size, is_per_client_batch_size
+from fedlocal.data.clients.batches import check_batch_size, is_per_client_batch_size
 from fedlocal.methods.method import Method
 from fedlocal.objective.options import ModelOptions
 from fedlocal.utils.checks import check_seed
-from fedlocal.utils.signatures import read_signature
-from fedlocal.utils.user_code import is_fedlocal_module
+from fedlocal.utils.user_code import is_fedlocal_module, read_signature
 
 # Integers of the top level: minimum, and an example.
 INTEGER_SETTINGS = {

@@ -19,7 +19,7 @@ from fedlocal.slots.compress import Identity
 from fedlocal.slots.inner import ConstantRate, Momentum, sgd
 from fedlocal.slots.period import ConstantPeriod, Epochs, period_of
 from fedlocal.utils.run_warnings import warn
-from fedlocal.utils.signatures import read_signature
+from fedlocal.utils.user_code import read_signature
 
 # Groups that change a strategy's slots, and have no argument of `simulate`.
 _STRATEGY_ONLY_GROUPS = ("correction", "outer_rate", "companion")

@@ -5,10 +5,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from fedlocal.data.loaders.huggingface_folders import check_datasets_version
+from fedlocal.data.loaders.hub.folders import check_datasets_version
+from fedlocal.utils.arrays import make_row_indices
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.row_indices import make_row_indices
-from fedlocal.utils.signatures import read_signature
+from fedlocal.utils.user_code import read_signature
 
 # Partitioners that keep the examples of one owner together.
 NATURAL_ID_PARTITIONERS = ("NaturalIdPartitioner", "GroupedNaturalIdPartitioner")

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from fedlocal.utils.memory import is_out_of_memory, read_available_memory_with_swap
+from fedlocal.utils.machine.memory import is_out_of_memory, read_available_memory_with_swap
 
 _REMEDY = "read them batch by batch with dataset.stream=true, or in Python with stream=True"
 # Bytes below which the free memory is not looked up.

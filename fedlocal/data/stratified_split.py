@@ -9,8 +9,8 @@ from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
-from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.row_indices import (
+from fedlocal.utils.arrays import (
+    IntArray,
     Rows,
     encode_and_count_groups,
     find_true_indices,

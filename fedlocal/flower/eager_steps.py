@@ -8,7 +8,7 @@ flag stays at the node.
 from flwr.app import ConfigRecord, RecordDict
 
 from fedlocal.flower.node import Node
-from fedlocal.rounds.trace_status import TraceStatus, describe_faulty_trace_rounds
+from fedlocal.rounds.client.trace_status import TraceStatus, describe_faulty_trace_rounds
 
 _EAGER = "eager"
 

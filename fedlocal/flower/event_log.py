@@ -10,11 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fedlocal.utils.errors import list_causes
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.run_layout import EVENTS
+from fedlocal.utils.checks import list_causes
+from fedlocal.utils.files.run_layout import EVENTS
+from fedlocal.utils.files.writing import OWNER_ONLY_MODE
 from fedlocal.utils.run_warnings import WarningLog, collect_warnings
-from fedlocal.utils.secret_files import OWNER_ONLY_MODE
+from fedlocal.utils.text import escape_control_characters
 
 # The warnings that this process has logged in a site's current run, by the site's folder.
 _SITE_WARNINGS: dict[str, WarningLog] = {}

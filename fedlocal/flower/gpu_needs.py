@@ -10,9 +10,9 @@ import torch
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.objective.checks.dry_run import TRIAL_SEED
 from fedlocal.objective.gradients import Batch
-from fedlocal.rounds.cohort_runner import estimate_round_bytes
+from fedlocal.rounds.cohorts.runner import estimate_round_bytes
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.device import count_gpus
+from fedlocal.utils.machine.device import count_gpus
 from fedlocal.vectors.trees import leaves
 
 # Allowance for what torch does not count: a process's CUDA context, kernels and library handles.

@@ -9,10 +9,15 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.engine import Engine, PlacedEngine, choose_num_ray_actors
 from fedlocal.flower.gpu_needs import GpuMemoryEstimate
 from fedlocal.runtime.group_size import GPU_SHARE
-from fedlocal.utils.device import MEMORY_SHARE_VARIABLE, count_gpus, get_gpu_memory_budget
-from fedlocal.utils.gpu_assignment import GpuShare, read_assigned_gpu
-from fedlocal.utils.plurals import format_count
+from fedlocal.utils.machine.device import (
+    MEMORY_SHARE_VARIABLE,
+    GpuShare,
+    count_gpus,
+    get_gpu_memory_budget,
+    read_assigned_gpu,
+)
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.text import format_count
 
 log = get_logger(__name__)
 

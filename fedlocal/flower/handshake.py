@@ -13,8 +13,8 @@ from fedlocal.flower.records import RunSpec, encode_run_spec, parse_run_token
 from fedlocal.flower.refusals import RUN_MISMATCH, decode_refusal
 from fedlocal.flower.sites import UNKNOWN_DEVICE
 from fedlocal.flower.transport import Machine
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.version import __version__
+from fedlocal.utils.source_code import __version__
+from fedlocal.utils.text import escape_control_characters
 
 MAX_PARTITIONS = 100_000
 # Characters that are kept of a node's name, version and device.

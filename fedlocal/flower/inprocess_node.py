@@ -28,7 +28,7 @@ from flwr.clientapp import ClientApp
 from fedlocal.flower.app_bundle import to_plain_config
 from fedlocal.flower.flower_internals import set_id_from_content
 from fedlocal.flower.wire_numbers import ErrorCode
-from fedlocal.vectors.global_rng import use_global_seed
+from fedlocal.vectors.rng import use_global_seed
 
 log = getLogger("flwr")
 

@@ -10,7 +10,7 @@ from time import monotonic, process_time, sleep, thread_time
 
 import psutil
 
-from fedlocal.utils.memory import keep_one_heap, release_freed_memory
+from fedlocal.utils.machine.memory import keep_one_heap, release_freed_memory
 
 # Growth of the process that causes a collection.
 GROWTH_BYTES = 1 << 20

@@ -9,8 +9,8 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from fedlocal.migrations import FORMAT, upgrade
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import FileRefused, wrap_parse_errors
+from fedlocal.utils.files.reading import FileRefused, wrap_parse_errors
+from fedlocal.utils.files.writing import write_atomically
 
 # The archive's JSON member with the config records.
 CONFIGS = "configs"

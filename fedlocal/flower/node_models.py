@@ -18,16 +18,16 @@ from fedlocal.rounds.messages.formats import MessageFormat
 from fedlocal.rounds.messages.packing import Header, build_dense_layout, count_message_bytes, pack
 from fedlocal.rounds.messages.payload import unpack_checked_message
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.client_models import compute_personalized_models, load_model_params
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee, get_dp_guarantee
-from fedlocal.runs.results.personalized_models import compute_personalized_models, load_model_params
 from fedlocal.runs.results.pretrained import compute_merged_lora_deltas
 from fedlocal.runs.results.run_result import copy_initial_model
 from fedlocal.runs.results.site_folder import SiteModelInfo, read_site_model_info, write_site_model
 from fedlocal.runs.scoring_record import (
     ScoringRecord,
 )
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.run_layout import IMAGE_FORMAT, PREPARATION, SCORING
+from fedlocal.utils.files.run_layout import IMAGE_FORMAT, PREPARATION, SCORING
+from fedlocal.utils.text import escape_control_characters
 from fedlocal.vectors.trees import Tree, take
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ from traceback import print_exception
 
 from flwr.app import ConfigRecord, RecordDict
 
-from fedlocal.utils.version import __version__
+from fedlocal.utils.source_code import __version__
 
 # Causes of refusals.
 STALE_MODEL = "stale"

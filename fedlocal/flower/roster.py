@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from fedlocal.migrations import FORMAT, read_stored
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import wrap_parse_errors
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.writing import write_atomically
 
 # With two sites, each could subtract its own update from a masked sum.
 MIN_MASKED_SITES = 3

@@ -28,7 +28,7 @@ from fedlocal.runs.record.description import (
     digest_values,
     get_local_training_settings,
 )
-from fedlocal.utils.version import __version__
+from fedlocal.utils.source_code import __version__
 
 # Record of the handshake with the server's parts, and of a node with two digests that agree.
 PARTS = "run-parts"

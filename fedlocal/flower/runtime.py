@@ -28,24 +28,23 @@ from fedlocal.jobs.kept_resources import close_kept_resources, find_kept_resourc
 from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
+from fedlocal.rounds.interfaces import Runtime
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.runtime_interface import Runtime
-from fedlocal.runs.checkpoints.lost_rounds import count_rounds_in_metrics
-from fedlocal.runs.results.devices import NODE_DEVICES_PATTERN, describe_devices
+from fedlocal.runs.checkpoints.private_resume import count_rounds_in_metrics
+from fedlocal.runs.results.summary import NODE_DEVICES_PATTERN, describe_devices
 from fedlocal.runs.warnings_file import append_warnings, read_warnings
 from fedlocal.runtime import Vmapped
 from fedlocal.slots.stability_notes import DRIFT_RATE_PREFIX
 from fedlocal.tracking.stdout import ROUND
-from fedlocal.utils.checks import check_integer
-from fedlocal.utils.device import count_gpus
-from fedlocal.utils.folder_lock import is_folder_locked
+from fedlocal.utils.checks import RankError, check_integer
+from fedlocal.utils.files.folder_lock import is_folder_locked
+from fedlocal.utils.files.reading import read_modification_time
+from fedlocal.utils.files.run_layout import CHECKPOINT, METRICS_CSV, NODE_STATES
+from fedlocal.utils.machine.device import count_gpus
+from fedlocal.utils.machine.systems import quote_argument
 from fedlocal.utils.outputs import NOTICES
-from fedlocal.utils.plurals import format_count
-from fedlocal.utils.rank_error import RankError
-from fedlocal.utils.reading import read_modification_time
-from fedlocal.utils.run_layout import CHECKPOINT, METRICS_CSV, NODE_STATES
 from fedlocal.utils.run_warnings import get_logger, get_warning_log
-from fedlocal.utils.systems import quote_argument
+from fedlocal.utils.text import format_count
 
 log = get_logger(__name__)
 

@@ -11,8 +11,7 @@ from fedlocal.methods.simulation import (
     get_scoring_settings,
     replace_scoring_settings,
 )
-from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.objective.scoring.settings import Decision, Scoring
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.migrations import FORMAT, read_stored
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import wrap_parse_errors
-from fedlocal.utils.run_layout import SITES
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.run_layout import SITES
+from fedlocal.utils.files.writing import write_atomically
 
 UNKNOWN_DEVICE = "an unknown device"
 # Parts of error messages by which the run manager tells an outage from the run's own failure.

@@ -12,9 +12,8 @@ from weakref import WeakKeyDictionary
 import numpy as np
 from torch import Tensor
 
-from fedlocal.data.lazy.examples import LazyDataset
+from fedlocal.data.lazy.examples import LazyDataset, find_example_file
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.listings import find_example_file
 from fedlocal.data.lazy.stream import Stream
 from fedlocal.data.lazy.structures import hash_nested_values
 from fedlocal.data.loaders.vision.image_stream import ImageFiles

@@ -9,10 +9,10 @@ from omegaconf import OmegaConf
 
 from fedlocal.config.overrides import is_hydra_override, override_key
 from fedlocal.config.per_strategy import drop_per_strategy_overrides, parse_strategy_setting
-from fedlocal.utils.reading import read_modification_time
-from fedlocal.utils.run_layout import SWEEP
+from fedlocal.utils.files.reading import read_modification_time
+from fedlocal.utils.files.run_layout import SWEEP
+from fedlocal.utils.flat_config import to_effective_overrides
 from fedlocal.utils.spelling import to_stored_spelling
-from fedlocal.utils.used_settings import to_effective_overrides
 
 # The entry of a sweep's record with the keys that have several values.
 VARYING_KEY = "hydra.runtime.varying"

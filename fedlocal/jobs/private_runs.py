@@ -10,20 +10,24 @@ from fedlocal.config.overrides import override_key
 from fedlocal.jobs.provenance import Origin
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.migrations import read_stored
-from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, apply_privacy_restarts
-from fedlocal.rounds.privacy.resume_checks import runs_on_flower_nodes
+from fedlocal.rounds.privacy.restarts import (
+    RESTARTS,
+    Restart,
+    apply_privacy_restarts,
+    runs_on_flower_nodes,
+)
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import DEFAULT_NUM_CHECKPOINTS
-from fedlocal.runs.checkpoints.lost_rounds import (
+from fedlocal.runs.checkpoints.private_resume import (
     bound_next_checkpoint_round,
     count_rounds_in_files,
     count_rounds_in_metrics,
     find_next_checkpoint_round,
+    list_dp_noise_restarts,
 )
-from fedlocal.runs.checkpoints.private_resume import list_dp_noise_restarts
 from fedlocal.tracking.tensorboard import read_last_logged_round
-from fedlocal.utils.run_layout import SUMMARY
+from fedlocal.utils.files.run_layout import SUMMARY
 
 
 def iter_last_round_estimates(

@@ -28,8 +28,7 @@ from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
 from fedlocal.runs.callbacks import MetricsFile
 from fedlocal.runs.callbacks.progress_checks import StaleTraceCheck
 from fedlocal.runs.driver import drive_run
-from fedlocal.runs.method_trainer import MethodTrainer
-from fedlocal.runs.rank_start import (
+from fedlocal.runs.ranks import (
     broadcast_run_start,
     forward_setup_errors_to_ranks,
     receive_run_start,
@@ -37,21 +36,16 @@ from fedlocal.runs.rank_start import (
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence_reason, refuse_other_files
 from fedlocal.runs.scoring_record import attach_scoring_record, update_scoring_record
-from fedlocal.runs.slot_trainer import SlotTrainer
+from fedlocal.runs.trainers import MethodTrainer, SlotTrainer
 from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.runtime.thread_count import auto_set_thread_count
 from fedlocal.tracking import Tracking
 from fedlocal.tracking.disclosure import restrict_config
 from fedlocal.tracking.tracker import shorten_name
-from fedlocal.utils.atomic import remove_interrupted_writes
-from fedlocal.utils.busy_files import delete_folder
-from fedlocal.utils.determinism import use_cudnn_determinism
-from fedlocal.utils.deviations import accept
-from fedlocal.utils.folder_lock import lock_folder
-from fedlocal.utils.interrupt import WARNING_SECONDS, Interrupted, defer_signals
-from fedlocal.utils.rank_error import RankError
-from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.run_layout import (
+from fedlocal.utils.checks import RankError
+from fedlocal.utils.files.folder_lock import lock_folder
+from fedlocal.utils.files.reading import FileRefused
+from fedlocal.utils.files.run_layout import (
     CHECKPOINT,
     METRICS_CSV,
     ORIGIN,
@@ -59,7 +53,11 @@ from fedlocal.utils.run_layout import (
     RUN_FILES,
     UPDATE_PREFIX,
 )
-from fedlocal.utils.systems import quote_argument
+from fedlocal.utils.files.writing import delete_folder, remove_interrupted_writes
+from fedlocal.utils.machine.device import use_cudnn_determinism
+from fedlocal.utils.machine.interrupt import WARNING_SECONDS, Interrupted, defer_signals
+from fedlocal.utils.machine.systems import quote_argument
+from fedlocal.utils.run_warnings import accept
 
 # A finished run keeps a checkpoint below this many bytes by default.
 MAX_KEPT_CHECKPOINT_BYTES = 50_000_000

@@ -11,7 +11,7 @@ from fedlocal.config.job import Job
 from fedlocal.config.partitions_used import digest, save_npz
 from fedlocal.config.privacy_leaks import describe_public_draft, write_public_draft
 from fedlocal.config.protocol import complete_paper_comparison
-from fedlocal.data.folds import Fold, Site
+from fedlocal.data.held_out import Fold, Site
 from fedlocal.jobs.provenance import Origin, save_origin
 from fedlocal.jobs.split_record import record_and_compare_user_data
 from fedlocal.methods.simulation import AnySimulation
@@ -23,27 +23,24 @@ from fedlocal.report.settings import flatten_config_to_strings
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.record.record import RunRecord, save_record
-from fedlocal.runs.results.client_names import write_client_names
 from fedlocal.runs.results.coefficients import fit_coefficient_table
-from fedlocal.runs.results.devices import get_node_devices
-from fedlocal.runs.results.method_predictions import compute_method_test_predictions
-from fedlocal.runs.results.predictions import compute_test_predictions
+from fedlocal.runs.results.predictions import (
+    compute_method_test_predictions,
+    compute_test_predictions,
+)
 from fedlocal.runs.results.predictions_file import NO_GROUPS
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import (
     format_csv,
     sanitize_and_flag_divergence,
     write_checksums_and_summary,
+    write_client_names,
 )
 from fedlocal.runs.results.retimed import explain_clock_dependence
-from fedlocal.runs.results.sites import summarize_sites
+from fedlocal.runs.results.summary import get_node_devices, summarize_sites
 from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.busy_files import delete_file
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.published import PUBLISHED
-from fedlocal.utils.run_layout import (
+from fedlocal.utils.files.run_layout import (
     CHECKSUMS,
     CLIENT_TEST,
     COEFFICIENTS,
@@ -57,8 +54,10 @@ from fedlocal.utils.run_layout import (
     TABLE_1,
     VOCABULARY,
 )
+from fedlocal.utils.files.writing import OWNER_ONLY_MODE, delete_file, write_atomically
+from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.secret_files import OWNER_ONLY_MODE
+from fedlocal.utils.text import escape_control_characters
 
 log = get_logger(__name__)
 

@@ -53,11 +53,11 @@ from fedlocal.jobs.provenance import (
 )
 from fedlocal.migrations.releases import has_all_keys
 from fedlocal.migrations.rules import SPLIT_RULE
+from fedlocal.utils.files.run_layout import CHECKPOINT, ORIGIN, PREPARATION
+from fedlocal.utils.files.writing import uses_differential_privacy
 from fedlocal.utils.flat_config import flatten, is_non_cpu_device_setting
-from fedlocal.utils.run_layout import CHECKPOINT, ORIGIN, PREPARATION
+from fedlocal.utils.machine.systems import quote_argument
 from fedlocal.utils.run_warnings import get_logger, silence_warnings
-from fedlocal.utils.secret_files import uses_differential_privacy
-from fedlocal.utils.systems import quote_argument
 
 log = get_logger(__name__)
 

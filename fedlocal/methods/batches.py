@@ -1,7 +1,12 @@
-"""Draw, load and augment a client's batches in a round, and count how many the hook consumes."""
+"""Draw, load and augment a client's batches in a round, and count how many the hook consumes.
+
+A client's examples as a `Dataset` and a `DataLoader`.
+
+Both follow the round of the hook that uses them, so `client.state` may keep them.
+"""
 
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
@@ -10,16 +15,17 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils.data import DataLoader, Dataset, Sampler, Subset, get_worker_info
 
-from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batch_sizes import BatchSize
-from fedlocal.data.clients.epochs import EpochPlan, plan_epoch
+from fedlocal.data.clients.batches import BatchSize
+from fedlocal.data.clients.clients import Clients
+from fedlocal.data.clients.loaders import EpochPlan, plan_epoch
 from fedlocal.data.clients.sequences import BatchOrder, BatchSequences
 from fedlocal.data.dataset import are_token_targets
 from fedlocal.data.lazy.examples import BatchRequest, draw_transform_seeds
-from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches, Source
+from fedlocal.data.lazy.sources import ExampleDataset, ExampleSet, OrderedBatches, Source
+from fedlocal.data.lazy.structures import is_flat_xy_pair
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.training_dataset import TrainingDataset
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.steps.batch_reader import augment_batch
@@ -27,8 +33,7 @@ from fedlocal.rounds.attacks import Attack
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.slots import Period
 from fedlocal.slots.period import Epochs
-from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.row_indices import Rows
+from fedlocal.utils.arrays import IntArray, Rows
 from fedlocal.vectors.rng import Purpose, create_generator
 
 # Offset in the random stream, in blocks, between successive calls of `client.batches()`.
@@ -205,7 +210,7 @@ class BatchDrawer:
         self.random_steps += steps
 
     def draw_batches(self) -> RoundBatches:
-        """Return the round's random batches; the first call matches `rounds/cohort.py`."""
+        """Return the round's random batches; the first call matches `rounds/cohorts/cohort.py`."""
         data = self._data
         steps = data.count_steps(self.client, self._round_index, self._seed)
         if self.cursor is not None:
@@ -363,3 +368,143 @@ class RoundBatches(Iterator[Any]):
         self._drawer.has_given_data = True
         self._drawer.on_batch()
         return batch
+
+
+class TrainingDataset(ExampleDataset):
+    """A client's training examples, with new random transforms and augmentation on each read.
+
+    Attributes:
+        was_read: Whether this process has read an example.
+    """
+
+    def __init__(
+        self,
+        examples: ExampleSet,
+        augment: Augment,
+        dense: DenseTargets | None,
+        rng: np.random.Generator,
+    ) -> None:
+        super().__init__(examples)
+        self._augment = augment
+        self._dense = dense
+        self._rng = rng
+        self.was_read = False
+
+    def collate_fn(self, items: list[Any]) -> Any:
+        return self.open_reader().collate(items, int(self._create_rng().integers(1 << 32)))
+
+    def _read_items(self, positions: IntArray) -> list[Any]:
+        self.was_read = True
+        rng = self._create_rng()
+        seeds = rng.integers(1 << 32, size=len(positions))
+        items = self.open_reader().read(BatchRequest(positions, seeds))
+        if self._augment == NoAugment():
+            return items
+        return [self._augment_item(item, rng) for item in items]
+
+    def _augment_item(self, item: Any, rng: np.random.Generator) -> tuple[Tensor, Any]:
+        """Augment one (image, target) pair; a dense target, such as a mask, is transformed too."""
+        if not is_flat_xy_pair(item) or not isinstance(item[0], Tensor):
+            raise MethodError(
+                f"augment={self._augment} needs examples (image, target) with a tensor as the"
+                " image; iterate over client.loader(), or transform the examples in their Dataset"
+            )
+        image, target = item
+        height, width = image.shape[-2:]
+        draws = torch.tensor(self._augment.draw(rng, 1, 1, (height, width))[0], device="cpu")
+        if self._dense is None:
+            return self._augment.apply(image[None], draws)[0], target
+        targets = torch.as_tensor(target)[None]
+        images, targets = augment_batch(self._augment, self._dense, image[None], targets, draws)
+        return images[0], targets[0]
+
+    def _create_rng(self) -> np.random.Generator:
+        """Return a new random generator that differs between calls and `DataLoader` workers."""
+        # All workers of all epochs begin with a copy of the same generator.
+        worker = get_worker_info()
+        seed = int(self._rng.integers(1 << 63))
+        return np.random.default_rng([seed, worker.seed if worker else 0])
+
+
+class ClientDataset(Dataset[Any]):
+    """The training examples of a client, on the CPU."""
+
+    def __init__(self, drawer: BatchDrawer) -> None:
+        self._drawer = drawer
+        drawer.has_given_data = True
+
+    def __len__(self) -> int:
+        return len(self._drawer.dataset)
+
+    def __getitem__(self, index: int) -> Any:
+        return _get_current_drawer(self._drawer).dataset[index]
+
+    def __getitems__(self, indices: Sequence[int]) -> list[Any]:
+        return _get_current_drawer(self._drawer).dataset.__getitems__(indices)
+
+    def __reduce__(self) -> Any:
+        # A worker that is not forked gets the examples without the run.
+        return _return_unchanged, (_get_current_drawer(self._drawer).dataset,)
+
+    def collate_fn(self, items: list[Any]) -> Any:
+        """Join examples into a batch on the CPU, as the run does."""
+        return _get_current_drawer(self._drawer).dataset.collate_fn(items)
+
+
+class ClientLoader(DataLoader[Any]):
+    """The `DataLoader` over a client's training examples that `client.loader()` returns.
+
+    Its batches are already on the training device, and each counts as one local step. It exposes a
+    dataset, sampler and `collate_fn` for libraries that build their own loader from it.
+    """
+
+    def __init__(self, drawer: BatchDrawer, drop_last: bool | None) -> None:
+        dataset = ClientDataset(drawer)
+        super().__init__(
+            dataset,
+            drawer.epoch.batch_size,
+            sampler=_EpochSampler(drawer),
+            collate_fn=dataset.collate_fn,
+            drop_last=drawer.epoch.drop_last if drop_last is None else drop_last,
+        )
+        self._drawer = drawer
+
+    def __iter__(self) -> Iterator[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        # A generator draws nothing for an iterator that a library creates and discards.
+        yield from _get_current_drawer(self._drawer).draw_epoch(len(self), self.drop_last)
+
+
+class _EpochSampler(Sampler[int]):
+    """Yields the indices of a client's examples in the order that the run draws for a new epoch."""
+
+    def __init__(self, drawer: BatchDrawer) -> None:
+        self._drawer = drawer
+
+    def __len__(self) -> int:
+        return self._drawer.epoch.length
+
+    def __iter__(self) -> Iterator[int]:
+        yield from _get_current_drawer(self._drawer).draw_order().tolist()
+
+
+def is_client_loader_or_dataset(value: Any) -> bool:
+    """Return whether a value is a `ClientLoader`, a `ClientDataset` or a `Subset` of one.
+
+    These have no state to save, so a method may keep them in `client.state`.
+    """
+    if type(value) is Subset:
+        return is_client_loader_or_dataset(value.dataset)
+    return isinstance(value, ClientDataset | ClientLoader)
+
+
+def _get_current_drawer(original: BatchDrawer) -> BatchDrawer:
+    """Return the batch source that a loader or dataset created from `original` should use now.
+
+    One created in `setup_client` is redirected to the current round's source while `train` runs.
+    """
+    return original.successor or original
+
+
+def _return_unchanged(value: Any) -> Any:
+    """Return the argument; `ClientDataset.__reduce__` needs a picklable identity function."""
+    return value

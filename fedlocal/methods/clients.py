@@ -8,23 +8,16 @@ from typing import Any
 from torch import nn
 
 from fedlocal.data.clients.sequences import BatchSequences
-from fedlocal.methods.batch_positions import read_batch_positions
 from fedlocal.methods.batches import BatchCursor, BatchDrawer, reject_custom_loader
 from fedlocal.methods.evaluation import evaluate_client_model
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import TAKEN_BATCHES, UNCOUNTED_STEPS
 from fedlocal.methods.method import overrides_hook
-from fedlocal.methods.model_watch import ClientModelWatch
-from fedlocal.methods.module_values import (
-    enter_train_mode,
-    list_layers_kept_in_eval_mode,
-    list_tensors,
-)
-from fedlocal.methods.optimizers import ClientOptimizer, apply_lr_schedule
+from fedlocal.methods.model_watch import ClientModelWatch, LostModelStateWatch
+from fedlocal.methods.optimizers import ClientOptimizer, RoundSteps, StepSchedule, apply_lr_schedule
 from fedlocal.methods.packing import Packed, pack, unpack, unpack_read_only, unpack_view
 from fedlocal.methods.participants import Client, get_logged_metrics
-from fedlocal.methods.protocol_state import read_internal_state
-from fedlocal.methods.reset_watch import LostModelStateWatch
+from fedlocal.methods.protocol_use import TrainHookMisuseWatch
 from fedlocal.methods.simulation import (
     MethodPopulation,
     MethodSimulation,
@@ -32,10 +25,13 @@ from fedlocal.methods.simulation import (
     SetScores,
     Update,
 )
-from fedlocal.methods.state_store import StateStore
-from fedlocal.methods.step_schedule import RoundSteps, StepSchedule
-from fedlocal.methods.training_watch import TrainHookMisuseWatch
-from fedlocal.methods.working_model import WorkingModel
+from fedlocal.methods.state.module_values import (
+    enter_train_mode,
+    list_layers_kept_in_eval_mode,
+    list_tensors,
+)
+from fedlocal.methods.state.protocol_state import read_batch_positions, read_internal_state
+from fedlocal.methods.state.store import StateStore, WorkingModel
 
 # The stored state of each client; None for one that is as `setup_client` left it.
 StoredClients = tuple[Packed | None, ...]

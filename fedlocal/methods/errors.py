@@ -1,6 +1,6 @@
 """The error for a hook that breaks a rule of `fedlocal.Method`."""
 
-from fedlocal.utils.errors import HookError
+from fedlocal.utils.checks import HookError
 
 
 class MethodError(HookError):

@@ -11,19 +11,18 @@ from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import average_over_clients, convert_metric_to_float
-from fedlocal.methods.scoring import CURRENT_EVALUATION, EvaluationContext
+from fedlocal.methods.method import CURRENT_EVALUATION, EvaluationContext
 from fedlocal.methods.simulation import MethodSimulation, SetScores
-from fedlocal.rounds.client_columns import Columns
-from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
-from fedlocal.rounds.evaluations.batched_metrics import compute_perplexity
-from fedlocal.rounds.evaluations.batching import split_evaluation_batches
+from fedlocal.rounds.evaluations.client_columns import Columns
+from fedlocal.rounds.evaluations.columns import TRAIN_OBJECTIVE
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, CustomMetrics
 from fedlocal.rounds.evaluations.l2_term import sum_squares
 from fedlocal.rounds.evaluations.model_metrics import compute_model_metrics
+from fedlocal.rounds.evaluations.model_outputs import compute_perplexity, split_evaluation_batches
 from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
+from fedlocal.rounds.evaluations.state_scores import prefix_score_names
 from fedlocal.rounds.metrics import ATTACK_SUCCESS
-from fedlocal.rounds.state_scores import prefix_score_names
 
 # Returns the model with its stored values, whatever the last evaluation did to it.
 LoadModel = Callable[[], nn.Module]

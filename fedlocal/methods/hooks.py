@@ -1,25 +1,29 @@
 """Call a method's hooks with seeded random numbers, and say where an error happened."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from contextvars import copy_context
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
-from fedlocal.methods.contexts import use_default_torch_modes
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.method import Method, overrides_hook
-from fedlocal.methods.rate_reads import listen_for_lr_reads
-from fedlocal.objective.network.quantized_base import QuantizedBase
+from fedlocal.methods.method import Method, listen_for_lr_reads, overrides_hook
+from fedlocal.objective.network.frozen import QuantizedBase
 from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
-from fedlocal.utils.deviations import refuse_deviation
-from fedlocal.utils.errors import HookError
-from fedlocal.utils.run_warnings import warn
+from fedlocal.utils.checks import HookError
+from fedlocal.utils.run_warnings import refuse_deviation, warn
 from fedlocal.utils.snapshot import Snapshot
-from fedlocal.utils.torch_private import count_inplace_writes
-from fedlocal.vectors.global_rng import use_global_seed
-from fedlocal.vectors.rng import Purpose, create_generator
+from fedlocal.utils.torch_private import (
+    Accessors,
+    count_inplace_writes,
+    list_torch_state_accessors,
+    reset_autocast_nesting,
+    restore_autocast_nesting,
+)
+from fedlocal.vectors.rng import Purpose, create_generator, use_global_seed
 
 # The position of a hook selects its random numbers, so only append.
 HOOKS = ("setup_server", "setup_client", "broadcast", "train", "aggregate", "evaluate")
@@ -157,3 +161,76 @@ def _add_error_location(error: Exception, place: str) -> None:
     else:
         error.add_note(f"in {place}")
     vars(error)["is_located"] = True
+
+
+@contextmanager
+def use_default_torch_modes(device: torch.device) -> Iterator[None]:
+    """Enable gradients, and disable inference mode and autocast, within the block."""
+    with ExitStack() as stack:
+        if torch.is_inference_mode_enabled():
+            stack.enter_context(torch.inference_mode(False))
+        stack.enter_context(torch.enable_grad())
+        for kind in filter(torch.is_autocast_enabled, {"cpu", device.type}):
+            torch.set_autocast_enabled(kind, False)
+            stack.callback(torch.set_autocast_enabled, kind, True)
+        # Only the outermost autocast clears the cache of cast weights, even if it is disabled.
+        stack.callback(restore_autocast_nesting, reset_autocast_nesting())
+        yield
+
+
+class ContextSnapshot:
+    """A snapshot of torch's global settings and the context variables, in which to run code later.
+
+    Simulated clients train while the server's `aggregate` hook iterates over their replies. Running
+    them in an earlier snapshot keeps that hook's contexts, such as autocast, from affecting them.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._settings = _list_torch_setting_accessors(device.type)
+        self._values = self._read_settings()
+        self._variables = copy_context()
+
+    def run(self, function: Callable[[], Any]) -> Any:
+        """Call a function outside all contexts entered since this object was created."""
+        with ExitStack() as stack:
+            for (get, put), outer in zip(self._settings, self._values, strict=True):
+                if (inner := get()) != outer:
+                    put(outer)
+                    stack.callback(put, inner)
+            stack.enter_context(use_default_torch_modes(self._device))
+            result = self._variables.run(function)
+            # A global flag that one client sets holds for the next, as in a plain loop.
+            self._values = self._read_settings()
+            return result
+
+    def _read_settings(self) -> list[Any]:
+        """Return the current value of each tracked torch setting."""
+        return [get() for get, _ in self._settings]
+
+
+def _list_torch_setting_accessors(device_type: str) -> list[Accessors]:
+    """Return (getter, setter) for each global torch setting that a context manager may change.
+
+    Examples are the cuDNN flags and the autocast dtype of the device type `device_type`.
+    """
+    cuda = torch.backends.cuda
+    cudnn = torch.backends.cudnn
+    mkldnn = torch.backends.mkldnn
+    flags = [(cudnn, name) for name in ("enabled", "benchmark", "deterministic")]
+    flags += [(mkldnn, "enabled"), (mkldnn, "deterministic")]
+    return [
+        *list_torch_state_accessors(),
+        (torch.get_default_dtype, torch.set_default_dtype),
+        (
+            partial(torch.get_autocast_dtype, device_type),
+            partial(torch.set_autocast_dtype, device_type),
+        ),
+        (torch.is_autocast_cache_enabled, torch.set_autocast_cache_enabled),
+        (torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
+        *((partial(getattr, *flag), partial(setattr, *flag)) for flag in flags),
+        *(
+            (getattr(cuda, f"{kernel}_sdp_enabled"), getattr(cuda, f"enable_{kernel}_sdp"))
+            for kernel in ("flash", "mem_efficient", "math", "cudnn")
+        ),
+    ]

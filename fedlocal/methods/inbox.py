@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from fedlocal.methods.logs import DIAGNOSTICS, MEAN_LR, MISSING_EXAMPLES, TAKEN_BATCHES
-from fedlocal.methods.messages import count_message_bytes, is_finite
+from fedlocal.methods.messages import UpdateLink, count_message_bytes, is_finite
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.model_watch import GlobalModelWatch
 from fedlocal.methods.packing import (
@@ -23,8 +23,7 @@ from fedlocal.methods.packing import (
 )
 from fedlocal.methods.protocol import is_model_poisoning_attack
 from fedlocal.methods.simulation import MethodSimulation, Update
-from fedlocal.methods.updates import UpdateLink
-from fedlocal.objective.widening import widen_to_float32
+from fedlocal.objective.precision import widen_to_float32
 from fedlocal.rounds.attacks import Overheard, UpdateAttack
 from fedlocal.rounds.extensions.attack import compute_forger_mask
 from fedlocal.rounds.messages.packing import OVERHEAD

@@ -1,23 +1,58 @@
 """The base class of methods in plain PyTorch. Its default hooks together are FedAvg."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.averaging import average_into_global_model
+from fedlocal.methods.errors import MethodError
+from fedlocal.methods.flags import Flag, convert_to_python_bools, have_equal_elements
+from fedlocal.methods.logs import AVERAGED_REPLIES
 from fedlocal.methods.optimizers import create_optimizer, densify_gradients
-from fedlocal.methods.participants import Client, Server, find_client_lr_schedule
-from fedlocal.methods.rate_reads import getattr_tracking_lr_reads
-from fedlocal.methods.scoring import evaluate_batches
+from fedlocal.methods.packing import is_dense
+from fedlocal.methods.participants import (
+    Client,
+    Server,
+    find_client_lr_schedule,
+    get_aggregation_weights,
+)
 from fedlocal.objective.network.forward import Task
-from fedlocal.objective.network.quantized import get_state_without_quantized
+from fedlocal.objective.network.frozen import get_state_without_quantized, is_quantized
+from fedlocal.objective.precision import call_in_at_least_float32, widen_to_float32
 from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
-from fedlocal.objective.widening import call_in_at_least_float32
+from fedlocal.rounds.evaluations.batch_scores import BatchScorer
+from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.user_code import mark_package_as_user_code
+
+_on_read = ContextVar[Callable[[], None] | None]("on_rate_read", default=None)
+
+
+def getattr_tracking_lr_reads(method: object, name: str) -> Any:
+    """Return an attribute of a `fedlocal.Method`, and notify a listener if it is `lr`.
+
+    This implements `Method.__getattribute__`, so that a run can warn of a method that never reads
+    its learning rate. `listen_for_lr_reads` installs the listener. A property cannot do this,
+    because a subclass's dataclass field would hide it.
+    """
+    if name == "lr" and (on_read := _on_read.get()):
+        on_read()
+    return object.__getattribute__(method, name)
+
+
+@contextmanager
+def listen_for_lr_reads(on_read: Callable[[], None] | None) -> Iterator[None]:
+    """Call `on_read` whenever the block reads `Method.lr`; None turns the reports off."""
+    token = _on_read.set(on_read)
+    try:
+        yield
+    finally:
+        _on_read.reset(token)
 
 
 @dataclass(eq=False)
@@ -214,3 +249,145 @@ def are_replies_trained_models(method: Method) -> bool:
     """
     has_both = overrides_hook(method, "train") and overrides_hook(method, "aggregate")
     return not (has_both or method.keeps_models or overrides_hook(method, "broadcast"))
+
+
+class _RunningMean:
+    """The running weighted mean of the replies for one `state_dict` entry of the global model.
+
+    Attributes:
+        is_constant: Whether the entry is not trained and every reply so far has left it unchanged.
+    """
+
+    def __init__(self, target: Tensor) -> None:
+        is_integer = not (target.is_floating_point() or target.is_complex())
+        self._target = target
+        self._is_integer = is_integer
+        dtype = torch.float32 if is_integer or target.itemsize < 4 else target.dtype
+        self._total = torch.zeros_like(target, dtype=dtype)
+        self._weight = 0.0
+        # The mean of equal values may round differently, and a constant must keep its bits.
+        self.is_constant: Flag = not target.requires_grad
+
+    def add(self, value: Tensor, weight: float) -> None:
+        """Add one client's value with its aggregation weight."""
+        value = widen_to_float32(value)
+        self._total.add_(value, alpha=weight)
+        self._weight += weight
+        if self.is_constant is not False:
+            self.is_constant &= have_equal_elements(value, widen_to_float32(self._target))
+
+    def write_to_model(self) -> None:
+        """Copy the mean into the global model's tensor, rounded for an integer dtype."""
+        mean = self._total.div_(self._weight)
+        self._target.copy_(mean.round() if self._is_integer else mean)
+
+
+@torch.no_grad()
+def average_into_global_model(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
+    """Set the global model to the weighted mean of the clients' `state_dict`s, as FedAvg does.
+
+    `replies` holds (client id, `state_dict`) pairs. A reply may be partial or None, so each entry
+    is averaged over the clients that sent it.
+
+    Returns:
+        The number of `state_dict` entries that were averaged.
+    """
+    entries = {} if server.model is None else server.model.state_dict(keep_vars=True)
+    weights = get_aggregation_weights(server)
+    means = dict[str, _RunningMean]()
+    server.log(**{AVERAGED_REPLIES: 1})
+    total_weight = float(weights[server.selected].sum())
+    pairs = replies.items() if isinstance(replies, Mapping) else replies
+    for client, reply in pairs:
+        for name, value in _extract_reply_tensors(client, reply, entries).items():
+            # Summing shared quantized weights in float32 would take four times their memory.
+            if is_quantized(entries[name]) and value.data_ptr() == entries[name].data_ptr():
+                continue
+            if name not in means:
+                means[name] = _RunningMean(entries[name])
+            means[name].add(value, float(weights[client]) / total_weight)
+    constant_flags = convert_to_python_bools(mean.is_constant for mean in means.values())
+    for mean, is_constant in zip(means.values(), constant_flags, strict=True):
+        if not is_constant:
+            mean.write_to_model()
+    return len(means)
+
+
+def _extract_reply_tensors(
+    client_id: Any, reply: Any, global_state_dict: Mapping[str, Any]
+) -> dict[str, Tensor]:
+    """Return a reply's dense tensors by name.
+
+    Raises:
+        MethodError: A key or shape does not match `global_state_dict`, the global model's
+            `state_dict`.
+    """
+    if reply is None:
+        return {}
+    if not isinstance(reply, Mapping):
+        raise _create_reply_error(client_id, f"is a {type(reply).__name__}")
+    for name, value in reply.items():
+        if name not in global_state_dict:
+            raise _create_reply_error(
+                client_id, f"has the key {name!r}, which the global model lacks"
+            )
+        if getattr(value, "shape", None) != getattr(global_state_dict[name], "shape", None):
+            raise _create_reply_error(
+                client_id, f"has {name!r} in another shape than the global model"
+            )
+    return {name: value for name, value in reply.items() if is_dense(value)}
+
+
+def _create_reply_error(client_id: Any, problem: str) -> MethodError:
+    """Return the error for a reply that the default aggregation cannot average."""
+    return MethodError(
+        f"the reply of client {client_id} {problem}, and the default aggregate averages state_dicts"
+        " of the global model; define aggregate for other replies"
+    )
+
+
+@dataclass
+class EvaluationContext:
+    """The context that the default `Method.evaluate` needs in addition to the model and batches.
+
+    Attributes:
+        scorer: Computes the default scores.
+        sizes: The number of examples in each batch.
+        score: The result of the default evaluation, once it has run.
+    """
+
+    scorer: BatchScorer
+    sizes: list[int]
+    score: ClientScore | None = None
+
+
+# The context of the `evaluate` call that is running.
+CURRENT_EVALUATION = ContextVar[EvaluationContext]("evaluation")
+
+
+class WidenedLoss(partial[Tensor]):
+    """Wraps a loss so that low-precision inputs are upcast to float32; forwards its attributes."""
+
+    def __call__(self, *arguments: Any, **options: Any) -> Tensor:
+        """Return the loss."""
+        loss = partial(self.func, **{name: widen_to_float32(one) for name, one in options.items()})
+        return call_in_at_least_float32(loss, *arguments) if arguments else loss()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.func, name)
+
+
+def evaluate_batches(model: Any, batches: Iterable[Any]) -> Scores:
+    """Evaluate a model on all batches, as the default `Method.evaluate` does.
+
+    Returns:
+        The scores by name: the loss, the run's configured metrics, and accuracy, r2 or perplexity
+        where they are defined.
+
+    Raises:
+        MethodError: No `evaluate` hook is running, so the run's loss and metrics are unknown.
+    """
+    if (evaluation := CURRENT_EVALUATION.get(None)) is None:
+        raise MethodError("the default evaluate needs the run's loss; call it only from evaluate")
+    evaluation.score = evaluation.scorer.score(model, batches, evaluation.sizes)
+    return dict(evaluation.score.values)

@@ -8,13 +8,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.batches import RoundBatches
+from fedlocal.methods.batches import ClientDataset, ClientLoader, RoundBatches
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.loading import ClientDataset, ClientLoader
 from fedlocal.methods.logs import RoundMetricLog
-from fedlocal.methods.optimizers import ClientOptimizer, create_optimizer
-from fedlocal.methods.step_schedule import (
+from fedlocal.methods.optimizers import (
+    ClientOptimizer,
     StepSchedule,
+    create_optimizer,
     find_active_lr_schedule,
     get_active_lr_schedule,
 )

@@ -8,11 +8,11 @@ from fedlocal.rounds.attacks import Attack, Backdoor, UpdateAttack
 from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.slots import Compressor, Period, Rate, Sampling, Strategy
 from fedlocal.slots.compress import Identity
-from fedlocal.slots.coupled_decay import sum_l2_weight_decay
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.mixing.base import Weights
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.sampling import UniformSampling
+from fedlocal.slots.strategy import sum_l2_weight_decay
 
 # The components that have a counterpart in `torch.optim`.
 OPTIMIZERS = SGD, Momentum, Adam, AdamW

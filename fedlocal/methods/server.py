@@ -8,25 +8,28 @@ from typing import Any, cast
 import torch
 from torch import nn
 
-from fedlocal.methods.contexts import ContextSnapshot
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.hooks import HookCall
+from fedlocal.methods.hooks import ContextSnapshot, HookCall
 from fedlocal.methods.logs import RoundMetricLog
 from fedlocal.methods.messages import Outbox
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.model_watch import GlobalModelWatch
-from fedlocal.methods.module_structure import has_default_state_handling
-from fedlocal.methods.module_values import (
-    ModuleStateRestorer,
-    enter_train_mode,
-    list_layers_kept_in_eval_mode,
-)
-from fedlocal.methods.objective_column import ObjectiveColumnResolver
 from fedlocal.methods.packing import Packed, are_equal, can_pack, pack
 from fedlocal.methods.participants import Server
 from fedlocal.methods.protocol_use import UnusedSettingsWatch
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.methods.state_store import StateStore
+from fedlocal.methods.state.module_values import (
+    ModuleStateRestorer,
+    enter_train_mode,
+    has_default_state_handling,
+    list_layers_kept_in_eval_mode,
+)
+from fedlocal.methods.state.store import StateStore
+from fedlocal.rounds.evaluations.client_columns import Columns
+from fedlocal.rounds.evaluations.columns import TRAIN_OBJECTIVE
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
 
 
 class ServerRunner:
@@ -223,3 +226,34 @@ def _validate_and_place_model(model: Any, sim: MethodSimulation) -> nn.Module | 
     if model is None and sim.keeps_models:
         return None
     raise MethodError(f"server.model must be a torch.nn.Module, got {type(model).__name__}")
+
+
+class ObjectiveColumnResolver:
+    """Resolves the name clash when a user's method logs a metric called `train_objective`.
+
+    That column normally holds the evaluated training loss plus the L2 penalty. Once a hook logs the
+    name, the logged values take its place.
+    """
+
+    def __init__(self) -> None:
+        self._is_logged = False
+        self._is_measured = False
+
+    def observe_logs(self, logged: Columns, round_number: int) -> None:
+        """Record whether the hooks logged `train_objective`; warn if earlier rounds measured it."""
+        if self._is_logged or TRAIN_OBJECTIVE not in logged:
+            return
+        self._is_logged = True
+        if self._is_measured:
+            log.warning(
+                "the column train_objective holds the method's logged values from round %d on, and"
+                " train_loss plus the L2 term in earlier rounds; log another name",
+                round_number,
+            )
+
+    def filter_scores(self, measured: Columns) -> Columns:
+        """Return the columns of an evaluation, without the objective if the hooks log it."""
+        if self._is_logged:
+            return {name: value for name, value in measured.items() if name != TRAIN_OBJECTIVE}
+        self._is_measured |= measured.get(TRAIN_OBJECTIVE) is not None
+        return measured

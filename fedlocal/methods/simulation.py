@@ -10,27 +10,25 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batch_sizes import find_smallest_batch_size
+from fedlocal.data.clients.batches import find_smallest_batch_size
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.clients.sequences import BatchOrder
 from fedlocal.data.held_out import HeldOut
 from fedlocal.data.lazy.sources import DataOrigin, ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookRunner
-from fedlocal.methods.messages import find_constant_tensors
-from fedlocal.methods.method import Method, are_replies_trained_models
+from fedlocal.methods.messages import UpdateLink, find_constant_tensors
+from fedlocal.methods.method import Method, WidenedLoss, are_replies_trained_models
+from fedlocal.methods.optimizers import RoundSteps
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.protocol import RunProtocol
-from fedlocal.methods.scoring import WidenedLoss
-from fedlocal.methods.setup_objects import SetupObjectIndex, index_shared_objects
-from fedlocal.methods.step_schedule import RoundSteps
-from fedlocal.methods.updates import UpdateLink
-from fedlocal.objective.scoring.decision import OPEN_DECISION, Decision
+from fedlocal.methods.state.setup_objects import SetupObjectIndex, index_shared_objects
+from fedlocal.objective.scoring.settings import OPEN_DECISION, Decision
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
 from fedlocal.rounds.evaluations.scoring import ClientScore, Evaluate
-from fedlocal.rounds.extensions.faults import DropOut
+from fedlocal.rounds.extensions.availability import DropOut
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal, KeepBest
 from fedlocal.rounds.simulation import Simulation

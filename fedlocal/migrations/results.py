@@ -1,8 +1,13 @@
-"""Migrate the results of a run: its metrics, its summary, and the history in its checkpoint."""
+"""Migrate the results of a run, and recognize what earlier releases logged and reported.
+
+Read the rounds that releases up to 0.7 have logged to W&B, whose logs have no format number.
+
+Those releases logged `round`, but not the key of the last round that fedlocal has logged.
+"""
 
 import json
 import re
-from collections.abc import Mapping, Sized
+from collections.abc import Collection, Mapping, Sized
 from functools import cache
 from hashlib import sha256
 from importlib.resources import files
@@ -21,10 +26,10 @@ from fedlocal.migrations.rules import (
     list_later_corrections,
 )
 from fedlocal.migrations.settings import translate_targets
-from fedlocal.utils.checksums import verify_checksum
+from fedlocal.utils.files.checksums import verify_checksum
+from fedlocal.utils.files.reading import read_json, wrap_parse_errors
+from fedlocal.utils.files.run_layout import LEDGER, PARTITION, PREPARATION
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.reading import read_json, wrap_parse_errors
-from fedlocal.utils.run_layout import LEDGER, PARTITION, PREPARATION
 
 Content = dict[str, Any]
 
@@ -39,6 +44,24 @@ _FILLING_SCHEMES = ("classes_per_client", "dirichlet", "niid_bench", "quantity")
 _FILE_UNITS = "_file_units"
 # The first release of each format whose number is not that of the release.
 _FIRST_RELEASES = {6: (0, 7), 7: (0, 8), 8: (0, 11)}
+
+# What each release wrote into the first line of a table's .csv file, by the table's name.
+_HEADERS = {
+    "summary": rb"run,.*\buplink_bytes\b",
+    "groups": rb"(.*,)?n,.*\buplink_bytes_std\b",
+    "target": rb".*\breached\b",
+    "published": rb".*\bours_std\b",
+    "by_client": rb".*\bexamples\b.*\baccuracy\b",
+    "comparison": rb".*\bmetric,a,b\b",
+}
+_CONTENTS = {
+    ".md": rb"\A- |\n\|[ :]*-",
+    ".tex": rb"\\begin\{tabular\}",
+    ".png": rb"Matplotlib",
+    ".html": rb"fedlocal",
+}
+# The figures of a large report follow its tables within this time.
+_MAX_REPORT_SECONDS = 1800
 
 
 def verify_summary(path: Path) -> None:
@@ -330,3 +353,45 @@ STEPS = (
     # `weights.py` finds them when they are asked for.
     ("checkpoint", 8, lambda checkpoint: checkpoint | {"weights": None}),
 )
+
+
+def migrate_wandb_row(row: Mapping[str, Any], key: str) -> dict[str, Any]:
+    """Return a row of an offline log with the last logged round under `key`; 0 if it has none."""
+    return {key: row.get("round", 0), **row}
+
+
+def read_last_wandb_round(summary: Any, key: str, step: int) -> int:
+    """Return the last round that a W&B run has on the server.
+
+    Args:
+        summary: The run's summary.
+        key: The key of the last round that fedlocal has logged.
+        step: The run's next step. It followed the round, unless the user's calls had advanced it.
+    """
+    last = summary.get(key)
+    return int(min(step - 1, summary.get("round", 0)) if last is None else last)
+
+
+def list_unrecorded_report_files(folder: Path, names: Collection[str]) -> list[str]:
+    """Return those of these files that look like a report's, and are no newer than its tables."""
+    tables = {
+        stem
+        for stem, header in _HEADERS.items()
+        if f"{stem}.csv" in names and re.match(header, _read_first_line(folder / f"{stem}.csv"))
+    }
+    if "summary" not in tables:
+        return []
+    end = (folder / "summary.csv").stat().st_mtime + _MAX_REPORT_SECONDS
+
+    def is_own(path: Path) -> bool:
+        if path.stem in _HEADERS and path.suffix != ".png" and path.stem not in tables:
+            return False
+        return path.suffix == ".csv" or bool(re.search(_CONTENTS[path.suffix], path.read_bytes()))
+
+    recent = (name for name in names if (folder / name).stat().st_mtime <= end)
+    return [name for name in recent if is_own(folder / name)]
+
+
+def _read_first_line(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return file.readline()

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedlocal.migrations.states import parse_method_state
-from fedlocal.utils.run_layout import PARTITION
+from fedlocal.utils.files.run_layout import PARTITION
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -8,19 +8,21 @@ The models defined here have no in-place operations, so `torch.func` can run man
 from torch's global generator: seed it.
 """
 
-from fedlocal.models.attention import char_transformer
-from fedlocal.models.causal import CausalLM, causal_lm
-from fedlocal.models.convex import linear, logistic
-from fedlocal.models.convolutional import cnn, dropout_cnn, lenet5, vgg11_cifar
+from fedlocal.models.adaptation import batch_norm_to_group_norm
+from fedlocal.models.causal import CausalLM, TextClassifier, causal_lm
+from fedlocal.models.convolutional import (
+    cnn,
+    dropout_cnn,
+    lenet5,
+    resnet18_gn,
+    resnet20_gn,
+    text_cnn,
+    vgg11_cifar,
+)
 from fedlocal.models.decoder import gpt
-from fedlocal.models.normalisation import batch_norm_to_group_norm
-from fedlocal.models.perceptron import mlp
-from fedlocal.models.pretrained import TextClassifier
-from fedlocal.models.recurrent import char_gru, char_lstm
-from fedlocal.models.residual import resnet18_gn, resnet20_gn
-from fedlocal.models.sentence import text_cnn
-from fedlocal.models.timm_networks import timm
-from fedlocal.models.torchvision_networks import torchvision
+from fedlocal.models.libraries import timm, torchvision
+from fedlocal.models.sequences import char_gru, char_lstm, char_transformer
+from fedlocal.models.simple import linear, logistic, mlp
 
 __all__ = [
     "CausalLM",

@@ -1,5 +1,18 @@
-"""Fit a network of torchvision or timm to a dataset's images, and replace its BatchNorm."""
+"""Fit a network of torchvision or timm to a dataset's images, and replace its BatchNorm.
 
+Give a library's network images of the size, channels and scale that it expects.
+
+A forward pre-hook converts the images, so the network keeps its class and its parameter names, and
+its weights load into the library's own model.
+
+Replace batch normalization with group normalization.
+
+The average of running means and variances of clients with different data fits no client, and
+strategies whose clients keep their own models cannot average them. A model with GroupNorm has no
+buffers and runs under every strategy.
+"""
+
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -7,15 +20,14 @@ from difflib import get_close_matches
 from pathlib import Path
 
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.nn import functional as F
 
 from fedlocal.data.pixels import Pixels
-from fedlocal.models.image_input import ImageInput
-from fedlocal.models.normalisation import batch_norm_to_group_norm
 from fedlocal.models.shapes import check_choice, check_sizes_positive, parse_image_shape
 from fedlocal.utils.checks import format_suggestions
-from fedlocal.utils.memory import is_out_of_memory
-from fedlocal.utils.reading import explain_lfs_pointer
+from fedlocal.utils.files.reading import explain_lfs_pointer
+from fedlocal.utils.machine.memory import is_out_of_memory
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -172,3 +184,114 @@ def translate_model_load_errors(model_name: str, advice: str) -> Iterator[None]:
 def _summarize_error(error: Exception) -> str:
     """Return an error's message as one line of at most 200 characters; its type name if empty."""
     return " ".join(str(error).split())[:200] or type(error).__name__
+
+
+@dataclass(frozen=True)
+class ImageInput:
+    """Forward pre-hook that turns grayscale or RGB images into the RGB input of a network.
+
+    Attributes:
+        size: Height and width to resize to; None keeps the size.
+        given: The mean and std with which incoming images are normalized; None skips rescaling.
+        expected: The mean and std of the normalization that the network expects; None skips
+            rescaling.
+    """
+
+    size: tuple[int, int] | None
+    given: Pixels | None
+    expected: Pixels | None
+
+    def attach(self, network: nn.Module) -> None:
+        """Register the hook, and keep it as the network's attribute `image_input`."""
+        network.register_forward_pre_hook(self)
+        vars(network)["image_input"] = self
+
+    def __call__(self, network: nn.Module, inputs: tuple[Tensor]) -> Tensor:
+        """Map [batch, H, W] or [batch, 1 or 3, H, W] -> [batch, 3, height, width]."""
+        (x,) = inputs
+        x = (x.unsqueeze(1) if x.dim() == 3 else x).expand(-1, 3, -1, -1)
+        if self.given is not None and self.expected is not None and self.given != self.expected:
+            x = _renormalize_images(x, self.given, self.expected)
+        if self.size is None or x.shape[2:] == self.size:
+            return x
+        shrinks = x.shape[2] > self.size[0] or x.shape[3] > self.size[1]
+        return F.interpolate(x, self.size, mode="bilinear", antialias=shrinks)
+
+
+def _renormalize_images(x: Tensor, source_stats: Pixels, target_stats: Pixels) -> Tensor:
+    """Convert RGB images from the `source_stats` mean/std normalization to the `target_stats` one.
+
+    The statistics stay Python floats, which work with every device and dtype.
+    """
+    channels = [
+        (channel * old_std + (old_mean - mean)) / std
+        for channel, (old_mean, old_std), (mean, std) in zip(
+            x.unbind(1),
+            _list_rgb_statistics(source_stats),
+            _list_rgb_statistics(target_stats),
+            strict=True,
+        )
+    ]
+    return torch.stack(channels, dim=1)
+
+
+def _list_rgb_statistics(normalization: Pixels) -> list[tuple[float, float]]:
+    """Return the normalization's (mean, std) for R, G and B; a grayscale pair is repeated."""
+    return [*zip(normalization.mean, normalization.std, strict=True)] * (
+        3 // len(normalization.mean)
+    )
+
+
+def batch_norm_to_group_norm[Module: nn.Module](
+    module: Module, groups: int = 2
+) -> Module | nn.GroupNorm:
+    """Replace every BatchNorm1d and BatchNorm2d, at any depth, by a GroupNorm.
+
+    Scale and shift keep their values, and so do the activations that timm fuses into its BatchNorm
+    layers. A layer gets gcd(groups, channels) groups.
+
+    Sources: Wu and He. Group Normalization. 2018. https://arxiv.org/abs/1803.08494. For federated
+    learning: Hsieh et al. 2020. https://arxiv.org/abs/1910.00189
+
+    Args:
+        module: Model, changed in place.
+        groups: Desired number of groups, at least 1.
+
+    Returns:
+        `module`, or its replacement if it is a BatchNorm itself.
+
+    Raises:
+        ValueError: groups < 1.
+
+    >>> norm = batch_norm_to_group_norm(nn.BatchNorm2d(6), groups=4)
+    >>> norm.num_groups, norm.num_channels
+    (2, 6)
+    """
+    if groups < 1:
+        raise ValueError(f"groups must be at least 1, got {groups}")
+    if isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d):
+        return _convert_to_group_norm(module, groups)
+    for name, child in module.named_children():
+        setattr(module, name, batch_norm_to_group_norm(child, groups))
+    return module
+
+
+def _convert_to_group_norm(norm: nn.BatchNorm1d | nn.BatchNorm2d, groups: int) -> nn.GroupNorm:
+    """Return a GroupNorm with gcd(groups, channels) groups that reuses a BatchNorm's parameters."""
+    channels = norm.num_features
+    groups = math.gcd(groups, channels)
+    if any(kind.__name__ == "BatchNormAct2d" for kind in type(norm).__mro__):
+        # timm fuses dropout and the activation into its subclass of BatchNorm2d.
+        from timm.layers.norm_act import GroupNormAct
+
+        new = GroupNormAct(channels, groups, norm.eps, norm.affine)
+        for part in ("drop", "act"):
+            setattr(new, part, getattr(norm, part))
+    else:
+        new = nn.GroupNorm(groups, channels, norm.eps, norm.affine)
+    if norm.affine:
+        # The same parameters and not copies, which keeps device, dtype and requires_grad.
+        new.weight = norm.weight
+        new.bias = norm.bias
+    new.training = norm.training
+    return new

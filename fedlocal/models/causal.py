@@ -1,4 +1,4 @@
-"""Pretrained causal language models from Transformers, with LoRA adapters from peft."""
+"""Pretrained models from Transformers: causal language models with LoRA, and classifiers."""
 
 import warnings
 from collections.abc import Iterator, Mapping
@@ -18,7 +18,7 @@ from fedlocal.objective.network.upcasting import (
     upcast_parameters_on_use,
 )
 from fedlocal.utils.checks import check_integer, check_number
-from fedlocal.utils.reading import wrap_parse_errors
+from fedlocal.utils.files.reading import wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -269,3 +269,29 @@ def _add_lora_adapters(model: Any, settings: dict[str, Any]) -> nn.Module:
     except ValueError as error:
         reason = " ".join(str(error).split())[:120]
         raise ValueError(f"model.lora.targets={targets}: peft says {reason}; {advice}") from error
+
+
+class TextClassifier(nn.Module):
+    """Classifier of texts: token ids [B, length] -> logits [B, classes].
+
+    Attributes:
+        model: What `AutoModelForSequenceClassification.from_pretrained` returns, optionally with
+            peft adapters.
+        padding: Id of the padding token, which the model does not attend to; None uses the model's
+            own padding token. A model without `config.pad_token_id`, such as GPT-2, is given this
+            id.
+    """
+
+    def __init__(self, model: nn.Module, padding: int | None = None) -> None:
+        super().__init__()
+        config: Any = model.config
+        self.model = model
+        self.padding = config.pad_token_id if padding is None else padding
+        if config.pad_token_id is None:
+            # Decoders classify by the last token that is no padding.
+            config.pad_token_id = padding
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return the logits."""
+        mask = None if self.padding is None else (x != self.padding).long()
+        return self.model(input_ids=x, attention_mask=mask).logits

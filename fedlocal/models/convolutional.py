@@ -1,14 +1,30 @@
-"""Small convolutional networks: LeNet-5, the FedAvg paper's CNN, one with dropout, and VGG-11."""
+"""Convolutional networks: small ones for images, ResNets with GroupNorm, and one for sentences.
 
+Residual networks for small images, with GroupNorm instead of BatchNorm.
+
+    He, Zhang, Ren, Sun. Deep Residual Learning for Image Recognition. 2016.
+    https://arxiv.org/abs/1512.03385
+    Two groups per layer as in Reddi et al. Adaptive Federated Optimization. 2021.
+    https://arxiv.org/abs/2003.00295
+
+The first layer keeps the image size. That of torchvision's ResNet-18 (`model=resnet18`) shrinks a
+32x32 image to 8x8 before the first block.
+"""
+
+import math
 from collections.abc import Sequence
 
-from torch import nn
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
 
+from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.models.shapes import (
     build_channel_unsqueeze_layers,
     check_choice,
     check_sizes_positive,
     parse_image_shape,
+    parse_sequence_length,
 )
 
 _ACTIVATIONS: dict[str, type[nn.Module]] = {"relu": nn.ReLU, "tanh": nn.Tanh}
@@ -199,3 +215,224 @@ def _init_keras_glorot_normal(layer: nn.Conv2d | nn.Linear) -> None:
     std = (2 / fans) ** 0.5 / _TRUNCATED_STD
     nn.init.trunc_normal_(layer.weight, std=std, a=-2 * std, b=2 * std)
     nn.init.zeros_(layer.get_parameter("bias"))
+
+
+def resnet20_gn(input_shape: Sequence[int], num_outputs: int, groups: int = 2) -> nn.Module:
+    """Return ResNet-20 with GroupNorm, which has 0.27 million parameters.
+
+    This is the architecture of section 4.2 of the ResNet paper: stages of 16, 32 and 64 channels,
+    with parameter-free shortcuts.
+
+    Args:
+        input_shape: (C, H, W), at least 8x8 pixels.
+        num_outputs: Number of classes.
+        groups: Desired number of groups per GroupNorm.
+
+    Raises:
+        ValueError: Not an image, too small an image, or groups < 1.
+    """
+    return _build_resnet("resnet20_gn", input_shape, num_outputs, groups, (16, 32, 64), 3, False)
+
+
+def resnet18_gn(
+    input_shape: Sequence[int], num_outputs: int, groups: int = 2, init: str = "he"
+) -> nn.Module:
+    """Return ResNet-18 with GroupNorm for small images, which has 11.2 million parameters.
+
+    The first convolution is 3x3, the stages have 64 to 512 channels, and the downsampling shortcuts
+    are 1x1 convolutions.
+
+    Args:
+        input_shape: (C, H, W), at least 8x8 pixels.
+        num_outputs: Number of classes.
+        groups: Desired number of groups per GroupNorm.
+        init: Initial weights of the convolutions: "he" for He-normal weights by fan-out, as in
+            torchvision, or "random" for those of `torch.nn.Conv2d`, as in FedMLB's code.
+
+    Raises:
+        ValueError: Not an image, too small an image, groups < 1, or another `init`.
+    """
+    check_choice("resnet18_gn", "init", init, ("he", "random"))
+    model = _build_resnet(
+        "resnet18_gn", input_shape, num_outputs, groups, (64, 128, 256, 512), 2, True
+    )
+    for layer in model.modules():
+        if init == "random" and isinstance(layer, nn.Conv2d):
+            layer.reset_parameters()
+    return model
+
+
+class PadShortcut(nn.Module):
+    """Parameter-free ResNet shortcut (option A): subsample by 2, and zero-pad the new channels."""
+
+    def __init__(self, in_channels: int, out_channels: int) -> None:
+        super().__init__()
+        self.new_channels = out_channels - in_channels
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Map [batch, in_channels, H, W] -> [batch, out_channels, H / 2, W / 2]."""
+        first = self.new_channels // 2
+        return F.pad(x[:, :, ::2, ::2], (0, 0, 0, 0, first, self.new_channels - first))
+
+
+class Block(nn.Module):
+    """Residual block: two 3x3 convolutions with GroupNorm, and a shortcut.
+
+    With a stride, the shortcut is a 1x1 convolution if `project` is true, else a `PadShortcut`.
+    """
+
+    def __init__(
+        self, in_channels: int, out_channels: int, stride: int, groups: int, project: bool
+    ) -> None:
+        super().__init__()
+        self.conv1 = _build_conv(in_channels, out_channels, 3, stride)
+        self.norm1 = _build_group_norm(groups, out_channels)
+        self.conv2 = _build_conv(out_channels, out_channels, 3)
+        self.norm2 = _build_group_norm(groups, out_channels)
+        self.shortcut: nn.Module = nn.Identity()
+        if stride != 1 and project:
+            self.shortcut = nn.Sequential(
+                _build_conv(in_channels, out_channels, 1, stride),
+                _build_group_norm(groups, out_channels),
+            )
+        elif stride != 1:
+            self.shortcut = PadShortcut(in_channels, out_channels)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Map [batch, in_channels, H, W] -> [batch, out_channels, H / stride, W / stride]."""
+        out = F.relu(self.norm1(self.conv1(x)))
+        return F.relu(self.norm2(self.conv2(out)) + self.shortcut(x))
+
+
+def _build_resnet(
+    name: str,
+    input_shape: Sequence[int],
+    num_outputs: int,
+    groups: int,
+    widths: Sequence[int],
+    blocks_per_stage: int,
+    projection_shortcuts: bool,
+) -> nn.Module:
+    """Build a GroupNorm ResNet with one stage per width; `name` is for error messages.
+
+    `projection_shortcuts` selects 1x1 convolutions instead of zero padding for the downsampling
+    shortcuts.
+    """
+    channels, _, _ = parse_image_shape(input_shape, name, min_side=8)
+    if groups < 1:
+        raise ValueError(f"model {name}: groups must be at least 1, got {groups}")
+    layers = [
+        *build_channel_unsqueeze_layers(input_shape),
+        _build_conv(channels, widths[0], 3),
+        _build_group_norm(groups, widths[0]),
+        nn.ReLU(),
+    ]
+    in_channels = widths[0]
+    for width in widths:
+        for index in range(blocks_per_stage):
+            stride = 2 if index == 0 and width != widths[0] else 1
+            layers.append(Block(in_channels, width, stride, groups, projection_shortcuts))
+            in_channels = width
+    return nn.Sequential(
+        *layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(in_channels, num_outputs)
+    )
+
+
+def _build_conv(
+    in_channels: int, out_channels: int, kernel_size: int, stride: int = 1
+) -> nn.Conv2d:
+    """Build a padded convolution with He-normal weights and no bias."""
+    conv = nn.Conv2d(
+        in_channels, out_channels, kernel_size, stride, padding=kernel_size // 2, bias=False
+    )
+    nn.init.kaiming_normal_(conv.weight, mode="fan_out", nonlinearity="relu")
+    return conv
+
+
+def _build_group_norm(groups: int, channels: int) -> nn.GroupNorm:
+    """Build a GroupNorm with gcd(groups, channels) groups."""
+    return nn.GroupNorm(math.gcd(groups, channels), channels)
+
+
+def text_cnn(
+    input_shape: Sequence[int],
+    num_outputs: int,
+    num_tokens: int,
+    embedding: int = 50,
+    filters: int = 100,
+    widths: Sequence[int] = (3, 4, 5),
+    word_vectors: str | None = None,
+) -> nn.Module:
+    """Return TextCNN: embeddings, filters of several widths, ReLU, max over time, a linear map.
+
+    Source: Kim. Convolutional Neural Networks for Sentence Classification. 2014.
+    https://arxiv.org/abs/1408.5882; used by VRL-SGD, 2019. https://arxiv.org/abs/1912.12844 (word
+    vectors of 50, 100 filters per width). Differences from both: no dropout; and no norm
+    constraint (Kim).
+
+    Args:
+        input_shape: (length,).
+        num_outputs: Number of classes.
+        num_tokens: Size of the vocabulary; token 0 is padding, whose vector is 0, and 1 is the
+            unknown word.
+        embedding: Width of a word vector.
+        filters: Number of filters per width.
+        widths: Filter widths, in words.
+        word_vectors: File of initial vectors of tokens 2, 3, ..., which must be the dataset's
+            `word_vectors` as well. They are trained like the rest.
+
+    Raises:
+        FileNotFoundError: No file at `word_vectors`.
+        ValueError: Not a sequence of tokens, a sequence shorter than a filter, a size below 1, or
+            word vectors of a different number or width.
+    """
+    if not widths:
+        raise ValueError("model text_cnn: widths must name at least one filter width, got []")
+    check_sizes_positive(
+        "text_cnn", {"widths": min(widths), "embedding": embedding, "filters": filters}
+    )
+    parse_sequence_length(input_shape, "text_cnn", min_length=max(widths))
+    model = TextCNN(num_outputs, num_tokens, embedding, filters, widths)
+    if word_vectors is not None:
+        _load_word_vectors(word_vectors, model.words)
+    return model
+
+
+class TextCNN(nn.Module):
+    """Kim's convolutional text classifier; the padding token 0 is always embedded as zeros."""
+
+    def __init__(
+        self,
+        num_outputs: int,
+        num_tokens: int,
+        embedding: int,
+        filters: int,
+        widths: Sequence[int],
+    ) -> None:
+        super().__init__()
+        self.words = nn.Embedding(num_tokens, embedding)
+        # Kim's range: the variance is then about that of trained vectors.
+        nn.init.uniform_(self.words.weight, -0.25, 0.25)
+        self.filters = nn.ModuleList(nn.Conv1d(embedding, filters, width) for width in widths)
+        self.classes = nn.Linear(filters * len(widths), num_outputs)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Map indices [batch, length] -> [batch, num_outputs]."""
+        vectors = self.words(x) * (x != 0).unsqueeze(-1)
+        channels = vectors.transpose(1, 2)
+        pooled = [F.relu(conv(channels)).amax(-1) for conv in self.filters]
+        return self.classes(torch.cat(pooled, dim=-1))
+
+
+def _load_word_vectors(path: str, embedding: nn.Embedding) -> None:
+    """Copy pretrained vectors into the embedding, after its rows for padding and unknown words."""
+    _, vectors = read_word_vectors(path, limit=embedding.num_embeddings - 2)
+    expected_shape = (embedding.num_embeddings - 2, embedding.embedding_dim)
+    if vectors.shape != expected_shape:
+        raise ValueError(
+            f"model text_cnn: {path} has vectors {list(vectors.shape)} but {list(expected_shape)}"
+            " are needed; give dataset.word_vectors the same file and set model.embedding to the"
+            " vectors' width"
+        )
+    with torch.no_grad():
+        embedding.weight[2:] = torch.from_numpy(vectors)

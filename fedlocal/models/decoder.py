@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedlocal.models.shapes import check_sizes_positive, parse_sequence_length
-from fedlocal.utils.model_size import check_model_fits_in_memory
+from fedlocal.utils.machine.device import check_model_fits_in_memory
 
 # Layers, heads and width. With GPT-2's 50,257 tokens and 1,024 positions the last has 124 M.
 PRESETS = {"tiny": (4, 4, 128), "mini": (6, 6, 384), "gpt2": (12, 12, 768)}

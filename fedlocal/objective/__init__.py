@@ -1,6 +1,6 @@
 """The objective: a user's model and loss as pure functions of flat vectors."""
 
-from fedlocal.objective.checks.padding_check import padding_is_exact
+from fedlocal.objective.checks.rowwise_check import padding_is_exact
 from fedlocal.objective.construction import BuiltObjective, build_objective, check_test_set
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.objective import Loss, Objective

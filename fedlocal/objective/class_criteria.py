@@ -10,7 +10,7 @@ from torch.nn import functional as F
 
 from fedlocal.data.target_check import are_valid_class_indices, iterate_target_blocks
 from fedlocal.objective.criteria import Criterion
-from fedlocal.utils.device import to_float64
+from fedlocal.utils.machine.device import to_float64
 
 # Default ignore_index of torch; no valid target is negative.
 TORCH_IGNORE_INDEX = -100

@@ -4,8 +4,8 @@ The model gets a parameter `class_means`, [C, D + 1], that its `forward` does no
 the mean features [D] of a class, and a flag for whether any client has the class. All other
 parameters are personal. During the local steps, a client accumulates in this parameter the sum and
 the count of its features for each class. These sums are the negative gradient of a loss term whose
-value is 0, and each step subtracts that gradient unscaled (`rounds/local_step.py`). The server
-divides the sums by the counts.
+value is 0, and each step subtracts that gradient unscaled (`rounds/client/local_step.py`). The
+server divides the sums by the counts.
 """
 
 from collections.abc import Callable
@@ -14,12 +14,12 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import copy_model_sharing_frozen
-from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.loss_context import (
     ForwardPass,
     LossContext,
     infer_num_classes,
     record_layers,
+    takes_context,
 )
 from fedlocal.slots.mixing import ClassMeans
 

@@ -1,29 +1,86 @@
 """Build a run's objective from a user's model and loss, and check both in a dry run."""
 
-from typing import NamedTuple
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batch_sizes import BatchSize
-from fedlocal.objective.augment import NoAugment
-from fedlocal.objective.checks.batch_checks import check_evaluation_examples
-from fedlocal.objective.checks.rowwise_check import PROBE_BATCH_SIZES
+from fedlocal.data.clients.batches import BatchSize
+from fedlocal.data.clients.clients import Clients
+from fedlocal.objective.augment import NoAugment, detect_per_pixel_targets
+from fedlocal.objective.checks.accumulation_check import (
+    ACCUMULATION_CHECK,
+    check_gradient_accumulation,
+)
+from fedlocal.objective.checks.batch_checks import (
+    check_buffers_not_complex,
+    check_evaluation_examples,
+    detect_training_side_effects,
+    inspect_context_loss,
+    list_running_statistic_names,
+)
+from fedlocal.objective.checks.dry_run import (
+    DryRun,
+    copy_model_sharing_frozen,
+    make_equal_size_batch_slices,
+    retry_with_smaller_batches,
+    run_check_or_skip_on_oom,
+)
+from fedlocal.objective.checks.gradient_check import check_gradient_matches_backward
+from fedlocal.objective.checks.layer_keywords import warn_of_misleading_layer_keywords
+from fedlocal.objective.checks.model_traits import ModelTraits, check_frozen_unchanged
+from fedlocal.objective.checks.rowwise_check import (
+    PROBE_BATCH_SIZES,
+    ROWWISE_SUBJECT,
+    can_evaluate_in_batches,
+    is_output_batch_independent,
+)
+from fedlocal.objective.checks.set_sample import (
+    iterate_probe_batches,
+    select_diverse_batch,
+    select_evenly_spaced_examples,
+    trim_trailing_padding,
+)
+from fedlocal.objective.checks.write_trial import find_parameters_to_align
+from fedlocal.objective.class_means import add_class_means
 from fedlocal.objective.criteria import place_loss
 from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.layout import Layout
+from fedlocal.objective.loss_context import takes_context
+from fedlocal.objective.network.attributes import (
+    exclude_torchmetrics_paths,
+    restore_attributes_on_exit,
+)
+from fedlocal.objective.network.evaluation_state import (
+    ensure_stateless_evaluation,
+    has_only_builtin_layers,
+)
 from fedlocal.objective.network.forward import Task
+from fedlocal.objective.network.model import (
+    copy_sharing_tensors,
+    set_train_mode,
+    split_shared_and_personal,
+)
+from fedlocal.objective.network.writes import Writes, refuse_stateful_attribute
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import ModelOptions, StepOptions
-from fedlocal.objective.stages.assembly import assemble_objective, assemble_untried_objective
-from fedlocal.objective.stages.inspection import inspect_behavior
-from fedlocal.objective.stages.loss_choice import add_safe_trimming, choose_loss
-from fedlocal.objective.stages.placement import place_examples, place_model
-from fedlocal.objective.stages.verification import check_settings, verify_objective
-from fedlocal.objective.training_copy import flatten_model
+from fedlocal.objective.placement import (
+    ChosenLoss,
+    Examples,
+    PlacedModel,
+    add_safe_trimming,
+    choose_loss,
+    flatten_model,
+    place_examples,
+    place_model,
+)
 from fedlocal.slots.adapters import Adapters
 from fedlocal.slots.mixing import ClassMeans
+from fedlocal.vectors.trees import BufferSpec
 
 
 class BuiltObjective(NamedTuple):
@@ -118,3 +175,247 @@ def check_test_set(start: BuiltObjective, x: Tensor, y: Tensor, name: str = "tes
         ValueError: The model or the loss does not accept the test examples.
     """
     check_evaluation_examples(start.objective, x, y, name)
+
+
+@dataclass(frozen=True)
+class ModelBehavior:
+    """The results of a model's dry runs.
+
+    Attributes:
+        traits: Its random draws, and the buffers that it changes.
+        writes: Its writes to parameters and attributes.
+        eval_modules: The modules that stay in eval mode during training.
+        aligned: The parameters that must be copied to aligned memory before each call.
+        is_rowwise: Whether each output is a deterministic function of its own example.
+        is_separable: Whether evaluations may run batch by batch.
+    """
+
+    traits: ModelTraits
+    writes: Writes
+    eval_modules: tuple[str, ...]
+    aligned: tuple[str, ...]
+    is_rowwise: bool
+    is_separable: bool
+
+
+def inspect_behavior(
+    placed: PlacedModel, chosen: ChosenLoss, batch_size: BatchSize, evaluation_size: int
+) -> ModelBehavior:
+    """Run the model on batches of the sizes of training and evaluation, and return its behavior.
+
+    Raises:
+        ValueError: The model changes something that a run cannot keep.
+    """
+    model = placed.model
+    task = placed.task
+    clients = chosen.examples.clients
+    read = chosen.examples.read
+    traits, writes, eval_modules = detect_training_side_effects(
+        model,
+        chosen.criterion,
+        clients,
+        batch_size,
+        read,
+        placed.options.buffers,
+        task,
+        placed.sizes,
+    )
+    # A write may have happened in the first trial, and have had no effect in the later ones.
+    check_frozen_unchanged(model, placed.frozen_checksums)
+    check_buffers_not_complex(traits.changed, model)
+    placed.run_check(
+        "of frozen and personal layers",
+        lambda size: warn_of_misleading_layer_keywords(chosen.dry_run.split(size), placed.options),
+    )
+    aligned = _list_parameters_to_align(placed, chosen.dry_run, writes)
+    if task is not None:
+        return ModelBehavior(
+            traits, writes, eval_modules, aligned, task.is_rowwise, task.is_rowwise
+        )
+    probes = iterate_probe_batches(clients, read, model, evaluation_size)
+    verdicts = [_probe_batch_independence(model, probe, traits.random.in_eval) for probe in probes]
+    is_rowwise, is_separable = map(all, zip(*verdicts, strict=True))
+    return ModelBehavior(traits, writes, eval_modules, aligned, is_rowwise, is_separable)
+
+
+def _list_parameters_to_align(
+    placed: PlacedModel, dry_run: DryRun, writes: Writes
+) -> tuple[str, ...]:
+    """Return the parameters that the device's kernels need as copies in aligned memory."""
+    if placed.like.is_cpu or (placed.task is None and has_only_builtin_layers(placed.model)):
+        return ()
+    aligned = placed.run_check(
+        "of memory alignment", lambda size: find_parameters_to_align(dry_run.select(slice(size)))
+    )
+    # A write to a copy would be lost.
+    return tuple(sorted({*(aligned or ())} - {*writes.parameters}))
+
+
+def _probe_batch_independence(
+    model: nn.Module, inputs: Tensor, is_random: bool
+) -> tuple[bool, bool]:
+    """Test on `inputs` whether a model's eval-mode outputs depend on the rest of their batch.
+
+    `is_random` says whether the model draws random numbers in eval mode.
+
+    Returns:
+        Whether each output is a deterministic function of its own example, and whether evaluations
+        may run batch by batch. The second is weaker: it allows randomness and a final `squeeze()`.
+    """
+
+    def probe(size: int) -> tuple[bool, bool]:
+        rowwise = not is_random and is_output_batch_independent(
+            copy_model_sharing_frozen(model).eval(), inputs[:size]
+        )
+        return rowwise, rowwise or can_evaluate_in_batches(
+            copy_model_sharing_frozen(model).eval(), inputs[:size]
+        )
+
+    return run_check_or_skip_on_oom(
+        ROWWISE_SUBJECT, probe, len(inputs), least=2, fallback=(not is_random, True)
+    )
+
+
+def assemble_objective(
+    placed: PlacedModel,
+    chosen: ChosenLoss,
+    behavior: ModelBehavior,
+    steps: StepOptions,
+    exchanged: ClassMeans | None,
+) -> Objective:
+    """Return the objective without gradient accumulation, which is verified against it."""
+    model = placed.model
+    examples = chosen.examples
+    traits = behavior.traits
+    shared, personal = placed.shared, placed.personal
+    in_context = chosen.loss if takes_context(chosen.loss) else None
+    if exchanged is not None:
+        add_means = partial(add_class_means, model, chosen.loss, exchanged)
+        in_context = retry_with_smaller_batches(
+            lambda size: add_means(*examples.read(chosen.sample[:size])),
+            len(chosen.sample),
+            placed.sizes.least,
+        )
+        shared, personal = split_shared_and_personal(model, shared.names + personal.names)
+    can_trim = behavior.is_rowwise and not traits.changed and not traits.unkeyed
+    return Objective(
+        model=set_train_mode(model, behavior.eval_modules),
+        evaluated=copy_sharing_tensors(model).eval(),
+        loss=chosen.criterion,
+        x=examples.x,
+        y=examples.y,
+        layout=Layout(shared, personal, BufferSpec.from_names(traits.changed, model)),
+        l2=placed.options.l2,
+        scale=examples.scale,
+        augment=steps.augment,
+        precision=steps.precision,
+        clip_norm=steps.clip_norm,
+        random=traits.random,
+        unkeyed=traits.unkeyed,
+        rowwise=behavior.is_rowwise,
+        in_context=in_context,
+        trimming=examples.trimming if can_trim else None,
+        dense=detect_per_pixel_targets(
+            steps.augment, examples.x.shape[1:], examples.y, in_context or chosen.loss
+        ),
+        task=placed.task,
+        separable=behavior.is_separable,
+        writes=behavior.writes,
+        aligned=behavior.aligned,
+    )
+
+
+def assemble_untried_objective(
+    placed: PlacedModel, examples: Examples, loss: Any, steps: StepOptions
+) -> Objective:
+    """Return the objective of a model that cannot be called, as on a server without examples."""
+    model = placed.model
+    # The sites confirm these buffers.
+    changed = () if placed.options.buffers == "frozen" else list_running_statistic_names(model)
+    objective = Objective(
+        model=model,
+        evaluated=copy_sharing_tensors(model).eval(),
+        loss=loss,
+        x=examples.x,
+        y=examples.y,
+        layout=Layout(placed.shared, placed.personal, BufferSpec.from_names(changed, model)),
+        l2=placed.options.l2,
+        augment=steps.augment,
+        precision=steps.precision,
+        clip_norm=steps.clip_norm,
+        accumulate=steps.accumulate,
+        task=placed.task,
+    )
+    return objective.with_loss(loss)
+
+
+def check_settings(objective: Objective, placed: PlacedModel) -> None:
+    """Raise ValueError if the objective's settings do not fit together, or do not fit the dtype."""
+    objective.check(placed.like.dtype)
+    if objective.layout.shared.held and objective.l2 and objective.clip_norm is not None:
+        raise ValueError(
+            f"l2={objective.l2:g} would include this method's base layers in the gradient that"
+            " clip_norm clips; give the strategy a weight_decay instead"
+        )
+
+
+def verify_objective(
+    objective: Objective,
+    initial: Tensor,
+    local_parts: LocalParts,
+    placed: PlacedModel,
+    chosen: ChosenLoss,
+    accumulate: int,
+) -> Objective:
+    """Try an objective at the model's initial values, and return it as the run must use it.
+
+    The result accumulates gradients over `accumulate` parts of a batch, and evaluates on copies of
+    the model if evaluations would otherwise leave state in it.
+
+    Raises:
+        ValueError: A gradient differs from that of a plain `backward()`.
+    """
+    rows = torch.from_numpy(chosen.sample).to(objective.x.device)
+    inputs, _ = trim_trailing_padding(objective.trimming, objective.x[rows], objective.y[rows])
+    if placed.task is None:
+        objective = ensure_stateless_evaluation(objective, initial, local_parts, inputs)
+    with restore_attributes_on_exit(placed.model) if objective.writes.attributes else nullcontext():
+        placed.run_check(
+            "that all parameters get their gradients",
+            partial(
+                _check_gradients, objective, initial, local_parts, rows[: placed.sizes.covered]
+            ),
+        )
+    if state := exclude_torchmetrics_paths(placed.model, objective.writes.attributes):
+        refuse_stateful_attribute(state[0])
+    if accumulate > 1:
+        objective = replace(objective, accumulate=accumulate)
+        check = partial(
+            _check_accumulation, objective, initial, local_parts, chosen.examples.clients
+        )
+        run_check_or_skip_on_oom(ACCUMULATION_CHECK, check, len(chosen.sample), least=2)
+    if objective.in_context is None:
+        return objective
+    return inspect_context_loss(objective, initial, local_parts, chosen.dry_run, placed.sizes)
+
+
+def _check_gradients(
+    objective: Objective, initial: Tensor, local_parts: LocalParts, rows: Tensor, batch_size: int
+) -> None:
+    """Compare the gradient with that of a plain `backward()` on some rows, batch by batch."""
+    for batch in make_equal_size_batch_slices(len(rows), batch_size):
+        check_gradient_matches_backward(objective, initial, local_parts, rows[batch])
+
+
+def _check_accumulation(
+    objective: Objective,
+    initial: Tensor,
+    local_parts: LocalParts,
+    clients: Clients,
+    batch_size: int,
+) -> None:
+    """Raise ValueError if gradient accumulation changes the gradient of a sample training batch."""
+    # Examples of different clients may have no common collation.
+    select = select_evenly_spaced_examples if objective.task is None else select_diverse_batch
+    rows = torch.from_numpy(select(clients, batch_size))
+    check_gradient_accumulation(objective, initial, local_parts, rows.to(initial.device))

@@ -24,10 +24,10 @@ from fedlocal.objective.accuracy import (
     select_predictions_and_labels,
     select_scores_and_labels,
 )
+from fedlocal.objective.scoring.evidence import has_one_output_per_target
 from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.objective.scoring.shapes import has_one_output_per_target
 from fedlocal.utils.checks import check_integer
-from fedlocal.utils.device import to_float64
+from fedlocal.utils.machine.device import to_float64
 
 # scikit-learn refuses infinite scores; scores are clamped to this magnitude.
 MAX_SCORE = 1e300

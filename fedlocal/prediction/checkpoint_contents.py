@@ -19,10 +19,10 @@ from fedlocal.migrations.weights import Sizes, infer_model_sizes
 from fedlocal.prediction.new_inputs import get_input_shape_and_classes, read_preprocessing
 from fedlocal.prediction.trained import build_untrained_model
 from fedlocal.utils.checks import check_types
-from fedlocal.utils.run_layout import VOCABULARY
+from fedlocal.utils.files.run_layout import VOCABULARY
 from fedlocal.utils.run_warnings import suppress_warnings
-from fedlocal.utils.signatures import read_signature
-from fedlocal.vectors.global_rng import use_global_seed
+from fedlocal.utils.user_code import read_signature
+from fedlocal.vectors.rng import use_global_seed
 
 # A model's constructor may refuse wrong sizes in any of these ways.
 _BUILD_ERRORS = (*USER_ERRORS, LookupError, RuntimeError, TypeError)

@@ -23,14 +23,14 @@ from fedlocal.config.job import Job
 from fedlocal.config.named_clients import CSV_TARGET
 from fedlocal.config.partition import add_stored_partition
 from fedlocal.config.user_modules import preserve_sys_modules
-from fedlocal.data.clients.batch_sizes import list_batch_sizes
+from fedlocal.data.clients.batches import list_batch_sizes
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.tables.preparation import Preparation, read_table_preprocessing
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.prediction.new_inputs import get_input_shape_and_classes, read_preprocessing
 from fedlocal.report.runs import read_hydra_yaml
-from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import (
     can_client_models_differ,
     has_per_client_models,
@@ -38,13 +38,12 @@ from fedlocal.rounds.evaluations.evaluated_model import (
 from fedlocal.rounds.progress import expand_deduplicated_tensors
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
-from fedlocal.runs.checkpoints.identity import update_data_digest
-from fedlocal.runs.method_trainer import create_trainer
-from fedlocal.runs.record.data import digest_run_data
+from fedlocal.runs.record.description import digest_run_data, update_data_digest
+from fedlocal.runs.trainers import create_trainer
 from fedlocal.slots.capabilities import LearnsOnReceipt
-from fedlocal.utils.run_layout import CHECKPOINT, CLIENT_NAMES, IMAGE_FORMAT, PREPARATION
+from fedlocal.utils.files.run_layout import CHECKPOINT, CLIENT_NAMES, IMAGE_FORMAT, PREPARATION
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.global_rng import use_global_seed
+from fedlocal.vectors.rng import use_global_seed
 from fedlocal.vectors.trees import BufferSpec
 
 log = get_logger(__name__)

@@ -14,16 +14,19 @@ from fedlocal.config.image_format import ImageReading, read_image_format
 from fedlocal.data.loaders.vision.image_cache import convert_to_array, crop, read_rgb, stretch
 from fedlocal.data.loaders.vision.imagefolder import is_hidden
 from fedlocal.data.pixels import Pixels, standardize_uint8_images
-from fedlocal.data.tables.class_predictions import tabulate_class_predictions
 from fedlocal.data.tables.columns import Frame, format_name_list
 from fedlocal.data.tables.files.frames import read_table_file
-from fedlocal.data.tables.preparation import Preparation, read_table_preprocessing
+from fedlocal.data.tables.preparation import (
+    Preparation,
+    read_table_preprocessing,
+    tabulate_class_predictions,
+)
 from fedlocal.data.tables.schema_check import log_schema_warnings
 from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.checksums import verify_checksum
-from fedlocal.utils.run_layout import IMAGE_FORMAT, MODEL, PREPARATION
-from fedlocal.utils.systems import sort_paths
+from fedlocal.utils.files.checksums import verify_checksum
+from fedlocal.utils.files.run_layout import IMAGE_FORMAT, MODEL, PREPARATION
+from fedlocal.utils.machine.systems import sort_paths
 
 # Rows and images in one batch.
 _ROWS_PER_BATCH = 10_000

@@ -16,8 +16,8 @@ from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.prediction.new_inputs import PredictionInputs
 from fedlocal.runs.scoring_record import read_scoring_record
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.checksums import verify_checksum
-from fedlocal.utils.run_layout import SCORING
+from fedlocal.utils.files.checksums import verify_checksum
+from fedlocal.utils.files.run_layout import SCORING
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

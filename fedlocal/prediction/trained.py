@@ -34,14 +34,13 @@ from fedlocal.prediction.new_inputs import (
 )
 from fedlocal.prediction.new_outputs import compute_prediction_outputs
 from fedlocal.report.runs import find_folders_containing, read_runs
-from fedlocal.runs.results.adapter_only import check_not_adapter_only
-from fedlocal.runs.results.client_names import read_client_names
-from fedlocal.runs.results.method_files import get_client_model_path
+from fedlocal.runs.results.method_result import get_client_model_path
+from fedlocal.runs.results.model_files import check_not_adapter_only
+from fedlocal.runs.results.result_files import read_client_names
 from fedlocal.runs.results.site_folder import read_site_model_info
 from fedlocal.utils.checks import check_types
-from fedlocal.utils.checksums import verify_checksum
-from fedlocal.utils.escaping import escape_csv_cell
-from fedlocal.utils.run_layout import (
+from fedlocal.utils.files.checksums import verify_checksum
+from fedlocal.utils.files.run_layout import (
     CLIENT_SCORES,
     MODEL,
     ORIGIN,
@@ -50,6 +49,7 @@ from fedlocal.utils.run_layout import (
     insert_before_extension,
 )
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.text import escape_csv_cell
 
 if TYPE_CHECKING:
     from pandas import DataFrame

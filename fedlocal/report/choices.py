@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.migrations import FORMAT, read_stored
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.escaping import is_number
-from fedlocal.utils.reading import wrap_parse_errors
-from fedlocal.utils.run_layout import TUNING
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.run_layout import TUNING
+from fedlocal.utils.files.writing import write_atomically
+from fedlocal.utils.text import is_number
 
 
 class Criterion(NamedTuple):

@@ -9,12 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.report.runs import FinishedRun
-from fedlocal.utils.escaping import escape_control_characters, is_number
+from fedlocal.utils.checks import parse_bandwidth, parse_seconds
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.outputs import ignore_stdio_errors, show_lines
-from fedlocal.utils.plurals import format_count
 from fedlocal.utils.spelling import ALIAS_PATTERN, match_spelling
-from fedlocal.utils.units import parse_bandwidth, parse_seconds
+from fedlocal.utils.text import escape_control_characters, format_count, is_number
 
 # The key of the clock that each option replaces, and the option's help.
 CLOCK_OPTIONS = {

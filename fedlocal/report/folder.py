@@ -8,12 +8,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from fedlocal.migrations import FORMAT, read_stored
-from fedlocal.migrations.reports import list_unrecorded_report_files
-from fedlocal.utils.atomic import DRAFT_PREFIX, write_atomically
-from fedlocal.utils.busy_files import delete_file, replace_file
-from fedlocal.utils.checksums import hash_file, update_checksums, verify_checksum
-from fedlocal.utils.reading import FileRefused, wrap_parse_errors
-from fedlocal.utils.run_layout import CURVES, FAILED, ORIGIN, REPORT_RECORD, SWEEP
+from fedlocal.migrations.results import list_unrecorded_report_files
+from fedlocal.utils.files.checksums import hash_file, update_checksums, verify_checksum
+from fedlocal.utils.files.reading import FileRefused, wrap_parse_errors
+from fedlocal.utils.files.run_layout import CURVES, FAILED, ORIGIN, REPORT_RECORD, SWEEP
+from fedlocal.utils.files.writing import DRAFT_PREFIX, delete_file, replace_file, write_atomically
 
 
 def _name_tables(*stems: str) -> set[str]:

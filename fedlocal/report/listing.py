@@ -13,12 +13,18 @@ from typing import Any, NamedTuple
 import yaml
 
 from fedlocal.migrations import read_stored, upgrade
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.folder_lock import is_folder_locked
+from fedlocal.utils.files.folder_lock import is_folder_locked
+from fedlocal.utils.files.run_layout import (
+    ERROR,
+    HYDRA_RECORDS,
+    METRICS_CSV,
+    ORIGIN,
+    STALE,
+    SUMMARY,
+)
+from fedlocal.utils.flat_config import read_effective_setting_changes, to_effective_overrides
 from fedlocal.utils.outputs import ignore_stdio_errors
-from fedlocal.utils.plurals import format_count
-from fedlocal.utils.run_layout import ERROR, HYDRA_RECORDS, METRICS_CSV, ORIGIN, STALE, SUMMARY
-from fedlocal.utils.used_settings import read_effective_setting_changes, to_effective_overrides
+from fedlocal.utils.text import escape_control_characters, format_count
 
 # Where runs and sweeps go by default.
 DEFAULT_FOLDERS = ("outputs", "multirun")

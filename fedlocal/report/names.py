@@ -19,7 +19,7 @@ from fedlocal.report.settings import (
     count_combinations,
     shorten_keys,
 )
-from fedlocal.rounds.score_columns import FILE_UNITS_SUFFIX
+from fedlocal.rounds.evaluations.columns import FILE_UNITS_SUFFIX
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.package_shadowing import INSTALL_ROOT
 

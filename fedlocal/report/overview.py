@@ -28,10 +28,10 @@ from fedlocal.report.show import (
 from fedlocal.report.tabular.chosen_values import build_chosen_table
 from fedlocal.report.tabular.csv_files import tabulate_runs
 from fedlocal.report.tabular.results import build_paper_tables
+from fedlocal.utils.files.run_layout import ORIGIN
+from fedlocal.utils.machine.systems import format_command
 from fedlocal.utils.outputs import show_lines
-from fedlocal.utils.plurals import format_count
-from fedlocal.utils.run_layout import ORIGIN
-from fedlocal.utils.systems import format_command
+from fedlocal.utils.text import format_count
 
 # With more conditions, a ranking is printed as one line for each.
 MAX_RANKED_CONDITIONS = 4

@@ -33,7 +33,7 @@ from fedlocal.report.tabular.columns import (
     format_number,
 )
 from fedlocal.report.tabular.table import Column, Table, list_breaks
-from fedlocal.utils.plurals import format_count
+from fedlocal.utils.text import format_count
 
 # Significant digits of the seconds, which show the order also where the deviations are large.
 SECONDS_DIGITS = 3

@@ -5,8 +5,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from fedlocal.utils.escaping import escape_surrogates, is_number
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.text import escape_surrogates, is_number
 
 # The text of each setting, by its dotted key; "" for no value.
 type Settings = dict[str, str]

@@ -23,8 +23,8 @@ from fedlocal.report.tabular.published import (
     compare_with_published,
 )
 from fedlocal.report.tabular.table import Column, Table
-from fedlocal.utils.escaping import escape_control_characters, escape_rich
 from fedlocal.utils.outputs import show_lines
+from fedlocal.utils.text import escape_control_characters, escape_rich
 
 # Key in the row: heading, format.
 COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {

@@ -9,10 +9,10 @@ from omegaconf import DictConfig
 
 from fedlocal.config.search import tolerate_failed_last_grid_trial
 from fedlocal.migrations import FORMAT
-from fedlocal.utils.busy_files import delete_file
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.run_layout import FAILED, SUMMARY
+from fedlocal.utils.files.reading import FileRefused
+from fedlocal.utils.files.run_layout import FAILED, SUMMARY
+from fedlocal.utils.files.writing import delete_file
+from fedlocal.utils.text import escape_control_characters
 
 
 class SweepReport(Callback):

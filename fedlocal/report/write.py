@@ -37,11 +37,11 @@ from fedlocal.report.tabular.results import (
     build_run_table,
 )
 from fedlocal.report.tabular.table import Table, to_markdown, write_table
-from fedlocal.utils.checksums import digest_json
-from fedlocal.utils.escaping import escape_markdown
-from fedlocal.utils.reading import read_modification_time
-from fedlocal.utils.run_layout import CURVES, SUMMARY
+from fedlocal.utils.files.checksums import digest_json
+from fedlocal.utils.files.reading import read_modification_time
+from fedlocal.utils.files.run_layout import CURVES, SUMMARY
 from fedlocal.utils.source_code import get_version_with_source_hash
+from fedlocal.utils.text import escape_markdown
 
 
 def write_report(

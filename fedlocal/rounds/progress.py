@@ -4,14 +4,14 @@ from collections.abc import Callable
 from math import isfinite
 from typing import NamedTuple, Protocol
 
-from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.cohorts.client_table import ClientTable
+from fedlocal.rounds.evaluations.state_scores import get_evaluation_column_directions
 from fedlocal.rounds.goal import Goal, KeepBest
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state
-from fedlocal.rounds.state_scores import get_evaluation_column_directions
-from fedlocal.vectors.shared_rows import materialize_shared_rows
+from fedlocal.vectors.rows import materialize_shared_rows
 
 
 class BestRound(NamedTuple):

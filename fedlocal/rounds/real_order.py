@@ -21,7 +21,7 @@ from fedlocal.rounds.asynchronous import (
     run_round_of_async_updates,
 )
 from fedlocal.rounds.clock.arrivals import Event, EventKind, StoredClock
-from fedlocal.rounds.cohort import plan_local_steps
+from fedlocal.rounds.cohorts.cohort import plan_local_steps
 from fedlocal.rounds.in_flight import (
     InFlight,
     init_in_flight_state,
@@ -33,7 +33,7 @@ from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.device import read_synchronized_time
+from fedlocal.utils.machine.device import read_synchronized_time
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

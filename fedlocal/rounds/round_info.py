@@ -1,21 +1,19 @@
 """Build the `Round` that components receive: a cohort's weights, steps and learning rates."""
 
 from math import fsum
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from fedlocal.rounds.round_setup import RoundSetup
-from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
+from fedlocal.rounds.run_state import RoundPlan, RunState, Upload, select_global_models
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.start_models import build_start_models
 from fedlocal.slots import Round, Timing
-from fedlocal.slots.correction.after_step import compute_effective_correction_lrs
-from fedlocal.slots.correction.example_weights import is_example_weighted
+from fedlocal.slots.correction.chain import compute_effective_correction_lrs, is_example_weighted
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.vectors.lazy_rows import LazyRows
+from fedlocal.vectors.rows import LazyRows
 from fedlocal.vectors.trees import Tree, is_absent
 
 
@@ -150,3 +148,36 @@ def average_learning_rates(rates: FloatArray) -> float:
 def get_round_staleness(sim: RoundSetup) -> int:
     """Return the staleness of a synchronous round: 1 with overlapped communication, else 0."""
     return int(sim.strategy.timing is Timing.OVERLAPPED)
+
+
+def build_start_models(
+    sim: RoundSetup,
+    global_models: Tensor,
+    model_indices: Tensor,
+    members: IntArray,
+    round_index: int,
+    lazy: bool,
+) -> Tensor:
+    """Return the models from which S clients begin their local steps, [S, P].
+
+    Each is the global model that the client receives, unless the strategy's rule for adapters
+    modifies it.
+
+    Args:
+        sim: The run.
+        global_models: The server's global models, [A, P].
+        model_indices: Row of `global_models` that each client receives, [S].
+        members: Ids of the clients, [S].
+        round_index: Index of the round.
+        lazy: Whether to return `LazyRows`, which builds rows on access, if there are several global
+            models.
+    """
+
+    def build_rows(places: IntArray | slice) -> Tensor:
+        return sim.compute_start_models(
+            select_global_models(global_models, model_indices[places]), members[places], round_index
+        )
+
+    if lazy and len(global_models) > 1:
+        return cast(Tensor, LazyRows(np.arange(len(members)), build_rows))
+    return build_rows(slice(None))

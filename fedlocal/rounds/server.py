@@ -8,21 +8,20 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.messages.summed import SummedMessages, decode_uploads
-from fedlocal.rounds.region_rows import index_region_tensors_by_client
+from fedlocal.rounds.messages.formats import SummedMessages, decode_uploads
 from fedlocal.rounds.round_info import (
     build_round_info,
     reweight_by_target_counts,
 )
-from fedlocal.rounds.round_setup import RoundSetup
+from fedlocal.rounds.round_setup import RoundSetup, index_region_tensors_by_client
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState, Upload
 from fedlocal.slots import Compressor, Round, Strategy, Updates
 from fedlocal.slots.capabilities import ForwardsUpdates, RunsOnClients, TracksDirection
-from fedlocal.slots.correction.mean_drift import MeanDriftState, encode_without_mean_drift
+from fedlocal.slots.correction.drift import MeanDriftState, encode_without_mean_drift
 from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.errors import HookError
-from fedlocal.vectors.shared_rows import SharedRows, unwrap_shared_rows
+from fedlocal.utils.checks import HookError
+from fedlocal.vectors.rows import SharedRows, unwrap_shared_rows
 from fedlocal.vectors.trees import Tree, map_rows, weighted_mean
 
 

@@ -6,18 +6,18 @@ from math import ceil
 from time import perf_counter
 
 from fedlocal.rounds.asynchronous import run_asynchronous_round
-from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.client.trace_status import get_eager_fallback_reason
+from fedlocal.rounds.cohorts.client_table import ClientTable
+from fedlocal.rounds.cohorts.memory_needs import can_stream_groups, list_individual_update_readers
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.memory_needs import can_stream_groups, list_individual_update_readers
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.real_order import run_round_in_arrival_order
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, uses_real_arrival_order
 from fedlocal.rounds.synchronous import run_synchronous_round
-from fedlocal.rounds.trace_status import get_eager_fallback_reason
 from fedlocal.slots import Timing
-from fedlocal.utils.memory import is_out_of_memory
+from fedlocal.utils.machine.memory import is_out_of_memory
 from fedlocal.vectors.running_sums import is_too_large_to_stack
 from fedlocal.vectors.trees import leaves
 

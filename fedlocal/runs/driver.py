@@ -8,6 +8,7 @@ from typing import Any
 from fedlocal.rounds.goal import find_budget
 from fedlocal.runs.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
 from fedlocal.runs.callbacks.base import Snapshot
+from fedlocal.runs.callbacks.checkpoints import RankCheckpoints
 from fedlocal.runs.callbacks.progress_checks import (
     DurationEstimator,
     create_progress_checks,
@@ -15,18 +16,15 @@ from fedlocal.runs.callbacks.progress_checks import (
     list_snapshot_keeping_callbacks,
     warn_if_under_or_over_budget,
 )
-from fedlocal.runs.callbacks.rank_checkpoints import RankCheckpoints
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
-from fedlocal.runs.loop import run_rounds
-from fedlocal.runs.rank_trainer import RankTrainer
+from fedlocal.runs.loop import ActiveRun, RoundLoopSettings, Trainer, run_rounds
+from fedlocal.runs.ranks import RankTrainer
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.slot_trainer import SlotTrainer
-from fedlocal.runs.trainer import ActiveRun, RoundLoopSettings, Trainer
+from fedlocal.runs.trainers import SlotTrainer
 from fedlocal.runs.warnings_file import start_saving_warnings
-from fedlocal.utils.deviations import DeviationRefused
-from fedlocal.utils.errors import list_causes
-from fedlocal.utils.run_layout import CHECKPOINT
-from fedlocal.utils.run_warnings import record_warning, show_warnings_once
+from fedlocal.utils.checks import list_causes
+from fedlocal.utils.files.run_layout import CHECKPOINT
+from fedlocal.utils.run_warnings import DeviationRefused, record_warning, show_warnings_once
 
 
 @show_warnings_once()

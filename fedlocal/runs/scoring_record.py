@@ -6,12 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.migrations import FORMAT, upgrade
-from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.settings import Scoring, describe_scoring
+from fedlocal.objective.scoring.settings import Decision, Scoring, describe_scoring
 from fedlocal.runs.results.result import Result
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import wrap_parse_errors
-from fedlocal.utils.run_layout import SCORING
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.run_layout import SCORING
+from fedlocal.utils.files.writing import write_atomically
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

@@ -8,11 +8,9 @@ from functools import partial
 from pathlib import Path
 
 from fedlocal.migrations import FORMAT, read_stored
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.busy_files import delete_file
-from fedlocal.utils.run_layout import WARNINGS
+from fedlocal.utils.files.run_layout import WARNINGS
+from fedlocal.utils.files.writing import OWNER_ONLY_MODE, delete_file, write_atomically
 from fedlocal.utils.run_warnings import LOG_CATEGORY, LOG_LOCK, WarningLog, get_warning_log
-from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 UNREADABLE_MESSAGE = f"earlier warnings are unknown, because {WARNINGS} could not be read"
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from fedlocal.utils.lazy_imports import create_lazy_exports
 
 if TYPE_CHECKING:
-    from fedlocal.rounds.runtime_interface import Runtime
+    from fedlocal.rounds.interfaces import Runtime
     from fedlocal.runtime.distributed import Distributed
     from fedlocal.runtime.loop import Loop
     from fedlocal.runtime.vmapped import Vmapped

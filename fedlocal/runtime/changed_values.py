@@ -14,17 +14,17 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective import Loss, Objective
-from fedlocal.objective.checks.tolerances import are_close
-from fedlocal.objective.checks.trial_examples import select_first_examples
-from fedlocal.objective.checks.trial_memory import (
+from fedlocal.objective.checks.dry_run import (
     compute_gradient_check_batch_limit,
     make_equal_size_batch_slices,
     run_check_or_skip_on_oom,
 )
+from fedlocal.objective.checks.set_sample import select_first_examples
+from fedlocal.objective.checks.tolerances import are_close
 from fedlocal.objective.criteria import Criterion, place_loss
 from fedlocal.objective.gradients import Batch
 from fedlocal.objective.precision import use_full_precision
-from fedlocal.rounds.runtime_interface import Runner
+from fedlocal.rounds.interfaces import Runner
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import View
 from fedlocal.utils.run_warnings import warn

@@ -5,7 +5,7 @@ from math import ceil
 
 import torch
 
-from fedlocal.data.clients.batch_sizes import list_batch_sizes
+from fedlocal.data.clients.batches import list_batch_sizes
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 

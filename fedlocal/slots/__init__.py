@@ -9,7 +9,7 @@ that run on the server. Client-side methods operate on one client, with flat par
 the vmapped runtime adds the client dimension. They therefore must not use `.item()`, branches on
 tensor values, in-place changes or random calls.
 
-`fedlocal/rounds/client.py` and `fedlocal/rounds/server.py` call these methods, in order.
+`fedlocal/rounds/client/client.py` and `fedlocal/rounds/server.py` call these methods, in order.
 """
 
 from typing import TYPE_CHECKING
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from fedlocal.utils.lazy_imports import create_lazy_exports
 
 if TYPE_CHECKING:
-    from fedlocal.slots.capabilities import SendsStartModel
+    from fedlocal.slots.capabilities import ReadsSums, SendsStartModel
     from fedlocal.slots.companion.base import Companion
     from fedlocal.slots.component import Component
     from fedlocal.slots.compress.base import Compressor, Field, OptionalField
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from fedlocal.slots.mixing.base import MessageCounts, Mixing
     from fedlocal.slots.outer.base import OuterOptimiser
     from fedlocal.slots.period.base import Period
-    from fedlocal.slots.reads_sums import ReadsSums
     from fedlocal.slots.sampling import Sampling
     from fedlocal.slots.strategy import Strategy
     from fedlocal.vectors.trees import ParamSpec
@@ -73,7 +72,7 @@ HOMES = {
     "ParamSpec": "component",
     "Period": "period.base",
     "Rate": "inner.base",
-    "ReadsSums": "reads_sums",
+    "ReadsSums": "capabilities",
     "SendsStartModel": "capabilities",
     "Round": "guarantees",
     "Sampling": "sampling",

@@ -7,8 +7,7 @@ from types import CodeType
 from typing import Any
 from weakref import WeakValueDictionary
 
-from fedlocal.slots.component import Component
-from fedlocal.slots.custom import find_custom_components, is_shipped_with_fedlocal
+from fedlocal.slots.component import Component, find_custom_components, is_shipped_with_fedlocal
 from fedlocal.slots.mixing.base import Mixing, WeightedMean
 from fedlocal.slots.mixing.private import PrivateMean
 from fedlocal.utils.run_warnings import warn

@@ -8,13 +8,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
+from fedlocal.slots.component import walk_fields
 from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.compress.casts import Cast
 from fedlocal.slots.compress.feedback import has_error_feedback
-from fedlocal.slots.compress.per_layer import PerLayer
 from fedlocal.slots.compress.quantise import ScaledSign
 from fedlocal.slots.compress.stable_rate import compute_stable_rate
-from fedlocal.slots.custom import walk_fields
+from fedlocal.slots.compress.wrappers import PerLayer
 
 
 class Instability(NamedTuple):

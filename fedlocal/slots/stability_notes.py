@@ -2,9 +2,9 @@
 
 import sys
 
+from fedlocal.slots.component import is_shipped_with_fedlocal, walk_fields
 from fedlocal.slots.compress.base import Compressor
-from fedlocal.slots.correction.damping import find_damped_form
-from fedlocal.slots.custom import is_shipped_with_fedlocal, walk_fields
+from fedlocal.slots.correction.drift import find_damped_form
 from fedlocal.slots.stability import HasInstabilities, Instability, adds_large_noise
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.outputs import NOTICES

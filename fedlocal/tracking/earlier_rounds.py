@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from fedlocal.migrations.trackers import migrate_wandb_row
+from fedlocal.migrations.results import migrate_wandb_row
 from fedlocal.report.runs import read_rows
 from fedlocal.tracking.disclosure import select_disclosed
 from fedlocal.tracking.wandb_history import LOGGED_ROUND
-from fedlocal.utils.run_layout import METRICS_CSV
+from fedlocal.utils.files.run_layout import METRICS_CSV
 
 # Sizes in W&B's log, which has the LevelDB format: file header, block, fragment header.
 FILE_HEADER_BYTES = 7

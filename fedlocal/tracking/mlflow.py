@@ -19,8 +19,8 @@ from fedlocal.tracking.tracker import (
     save_tracker_run_id,
     shorten_name,
 )
+from fedlocal.utils.files.run_layout import ADAPTER, MODEL, PARTITION, SUMMARY
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION, SUMMARY
 
 # MLflow's limits: values in a request, characters of a value.
 MAX_BATCH_SIZE = 100

@@ -4,7 +4,7 @@ from fedlocal.tracking.mlflow import MlflowTracker
 from fedlocal.tracking.tensorboard import TensorBoardTracker
 from fedlocal.tracking.tracker import Service
 from fedlocal.tracking.wandb import WandbTracker
-from fedlocal.utils.systems import quote_argument
+from fedlocal.utils.machine.systems import quote_argument
 
 
 def several(

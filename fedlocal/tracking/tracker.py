@@ -8,9 +8,8 @@ from pathlib import Path
 from typing import Any, ClassVar, Protocol
 
 from fedlocal.migrations import FORMAT, upgrade
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.busy_files import delete_file
-from fedlocal.utils.run_layout import TRACKING_IDS
+from fedlocal.utils.files.run_layout import TRACKING_IDS
+from fedlocal.utils.files.writing import delete_file, write_atomically
 
 # Keys that the configuration of a job gains: its label without the seed, by which runs can
 # be grouped, and the name that lists all of its overrides.

@@ -12,7 +12,7 @@ from fedlocal.slots import Guarantee
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.inner.base import BROKEN_BY_BUFFERS, Buffered, Buffers
 from fedlocal.slots.strategy import Strategy
-from fedlocal.user_loop.host_copies import copy_to_device
+from fedlocal.user_loop.model import copy_to_device
 from fedlocal.user_loop.requirements import describe_nonlinear_steps
 from fedlocal.vectors.trees import Tree
 

@@ -1,21 +1,29 @@
-"""The refusals of strategies and optimizers that apply to every training loop of a user."""
+"""Refuse strategies and optimizers that a user's training loop, or `synchronize`, cannot run."""
 
 from collections.abc import Iterator
 from typing import NoReturn
 
+import numpy as np
 import torch
 from torch.optim import Optimizer
 
 from fedlocal.objective.gradients import Gradients
-from fedlocal.slots import Guarantee, Timing
-from fedlocal.slots.correction.after_step import has_post_step_correction
-from fedlocal.slots.mixing.batch_weights import is_weighted_by_batch_size
+from fedlocal.slots import Component, Guarantee, Timing
+from fedlocal.slots.capabilities import Elementwise, MatchesTorchOptimizer
+from fedlocal.slots.component import walk_fields
+from fedlocal.slots.correction.chain import has_post_step_correction
+from fedlocal.slots.mixing.base import is_weighted_by_batch_size
+from fedlocal.slots.period import Period
+from fedlocal.slots.sampling import UniformSampling
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.checks import check_number
 
 SECOND_GRADIENT = (
     "this method needs the gradient at a second point in every step, which your training loop does"
     " not compute"
 )
+
+SIMULATE = "fedlocal.simulate with runtime='distributed'"
 
 
 def check_runs_in_user_loop(strategy: Strategy, on_client: str, on_server: str) -> None:
@@ -111,3 +119,65 @@ def _reject_gradient_call(*_: object) -> NoReturn:
 
 # For a `Client` that begins and ends a round, but takes no steps.
 NO_GRADIENTS = Gradients(_reject_gradient_call, _reject_gradient_call)
+
+
+def check_strategy(strategy: Strategy, examples: float | None) -> None:
+    """Raise ValueError if workers that step together in a user's loop cannot run the strategy."""
+    check_runs_in_user_loop(strategy, on_client=SIMULATE, on_server=SIMULATE)
+    if strategy.suits_clients or strategy.mixing.keeps_buffers:
+        raise ValueError(f"{strategy.mixing} trains personalized models; use {SIMULATE}")
+    if strategy.adapters is not None:
+        raise ValueError(
+            f"{strategy.adapters} changes the model's adapters; use a method such as local_sgd,"
+            f" which trains them like other parameters, or {SIMULATE}"
+        )
+    if MatchesTorchOptimizer not in type(strategy.inner).__bases__:
+        raise ValueError(
+            f"{type(strategy.inner).__name__} is part of this method, and your optimizer would"
+            f" replace it; pass your optimizer with local_sgd or diloco, or use {SIMULATE}"
+        )
+    if strategy.sampling != UniformSampling():
+        raise ValueError(
+            f"{strategy.sampling} selects clients, but every worker trains in every round; leave"
+            " the sampling out"
+        )
+    if strategy.rounds is not None:
+        raise ValueError(
+            f"this method ends after {strategy.rounds} round(s), but your loop decides when to end;"
+            " use local_sgd with a long period"
+        )
+    _check_period(strategy.period)
+    _check_examples(strategy, examples)
+
+
+def find_whole_model_component(strategy: Strategy) -> Component | None:
+    """Return a component that needs the whole model at once; None if all are `Elementwise`."""
+    slots = strategy.correction, strategy.uplink, strategy.downlink, strategy.mixing, strategy.outer
+    components = (part for part in walk_fields(slots) if isinstance(part, Component))
+    return next((part for part in components if Elementwise not in type(part).__bases__), None)
+
+
+def _check_period(period: Period) -> None:
+    short, long = (period.steps(period.init(), 0, np.array([epoch])) for epoch in (1.0, 1e6))
+    if period.reads_clock or Guarantee.EQUAL_STEPS in period.breaks or short != long:
+        raise ValueError(
+            f"{period} counts epochs or seconds, or lets workers take different numbers of steps;"
+            " give the period in steps, such as period=32"
+        )
+    if period.column not in (None, "local_loss"):
+        raise ValueError(
+            f"{period} reads {period.column}, which your loop does not report; use"
+            " loss='local_loss', and call sync.step(loss)"
+        )
+
+
+def _check_examples(strategy: Strategy, examples: float | None) -> None:
+    if examples is not None:
+        check_number("examples", examples, "; give this rank's number of examples", above=0)
+        return
+    small, large = strategy.mixing.weigh(torch.tensor([1.0, 3.0]), torch.ones(2))
+    if small != large:
+        raise ValueError(
+            f"{strategy.mixing} weights the workers by their data; pass this rank's number of"
+            " examples as examples=, or use weights='uniform'"
+        )

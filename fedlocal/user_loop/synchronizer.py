@@ -1,30 +1,52 @@
 """Apply a strategy to a user's own training script on `torch.distributed`."""
 
+import re
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import SGD, Adam, Optimizer
 
 from fedlocal.migrations import FORMAT
 from fedlocal.objective.precision import use_full_precision
+from fedlocal.rounds.cohorts.memory_needs import list_individual_update_readers
+from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.round_info import average_learning_rates
+from fedlocal.slots import inner
+from fedlocal.slots.correction.base import NoCorrection
+from fedlocal.slots.correction.penalties import decay_of
+from fedlocal.slots.stability_notes import report_stability
 from fedlocal.slots.strategy import Strategy
-from fedlocal.user_loop import saved_state
-from fedlocal.user_loop.agreement import Call, CommonRound, RoundAgreement, check_on_all_ranks
-from fedlocal.user_loop.host_copies import copy_to_cpu
-from fedlocal.user_loop.model import compute_checksum
-from fedlocal.user_loop.notices import report_start
-from fedlocal.user_loop.start import Settings, start_worker
-from fedlocal.user_loop.step_hook import get_proximal_weight
-from fedlocal.user_loop.steps import RoundSteps, StepObserver
+from fedlocal.user_loop import worker as saved_state
+from fedlocal.user_loop.agreement import (
+    Call,
+    CommonRound,
+    RoundAgreement,
+    WorkerGroups,
+    check_on_all_ranks,
+    connect_all_ranks,
+    gather_objects,
+)
+from fedlocal.user_loop.model import UserModel, compute_checksum, copy_to_cpu
+from fedlocal.user_loop.optimizer import UserOptimizer
+from fedlocal.user_loop.requirements import check_strategy, find_whole_model_component
+from fedlocal.user_loop.steps import (
+    RoundSteps,
+    StepObserver,
+    check_not_observed,
+    get_proximal_weight,
+)
 from fedlocal.user_loop.worker import Worker
-from fedlocal.utils.rank_error import RankError
+from fedlocal.utils.checks import RankError, check_integer, check_seed
+from fedlocal.utils.run_warnings import warn
+
+Settings = dict[str, Any]
 
 
 def synchronize(
@@ -315,3 +337,135 @@ class Synchronizer:
                 " synchronize, and resume with sync.load_state_dict"
             )
         self._have_weights_changed = None
+
+
+def start_worker(
+    model: nn.Module,
+    optimizer: Any,
+    strategy: Strategy,
+    ranks_per_worker: int,
+    examples: float | None,
+    seed: int,
+) -> tuple[Worker, Settings]:
+    """Return the worker, at rank 0's weights, and the settings that a saved state must share."""
+    everyone = connect_all_ranks()
+
+    def read_arguments() -> tuple[tuple[UserModel, UserOptimizer, Settings], Settings]:
+        check_strategy(strategy, examples)
+        check_seed(seed)
+        user_model = UserModel(model, _list_worker_ranks(everyone, ranks_per_worker))
+        _check_shards(user_model, strategy)
+        user_optimizer = UserOptimizer(optimizer, strategy, user_model.trained)
+        for one in user_optimizer.wrapped:
+            check_not_observed(one)
+        settings = _describe_settings(user_model, user_optimizer, strategy) | {
+            "ranks_per_worker": int(ranks_per_worker),
+            "examples": "absent" if examples is None else "given",
+            "seed": int(seed),
+        }
+        return (user_model, user_optimizer, settings), settings
+
+    user_model, user_optimizer, settings = check_on_all_ranks(
+        everyone, read_arguments, "all ranks need the same model, strategy and settings"
+    )
+    groups = WorkerGroups(everyone, ranks_per_worker, user_model)
+    groups.copy_from_first_rank(user_model.collect_tensors())
+    counts = np.array(gather_objects(everyone, float(examples or 1)))
+    worker_counts = counts.reshape(-1, ranks_per_worker).sum(1)
+    worker = Worker(user_model, user_optimizer, strategy, groups, worker_counts, seed)
+    return worker, settings | {"the world size": everyone.size, "the rank": everyone.rank}
+
+
+def _list_worker_ranks(everyone: Ranks, ranks_per_worker: int) -> list[int]:
+    check_integer("ranks_per_worker", ranks_per_worker, 1)
+    if everyone.size % ranks_per_worker:
+        raise ValueError(
+            f"ranks_per_worker must divide the {everyone.size} ranks, got {ranks_per_worker}"
+        )
+    first = everyone.rank - everyone.rank % ranks_per_worker
+    return [*range(first, first + ranks_per_worker)]
+
+
+def _check_shards(model: UserModel, strategy: Strategy) -> None:
+    if model.is_sharded and (component := find_whole_model_component(strategy)):
+        raise ValueError(
+            f"{type(component).__name__} needs the whole model, and would be another method on"
+            " shards; use DDP within a worker, or an elementwise method such as local_sgd, diloco"
+            " or vrl_sgd without compression"
+        )
+
+
+def _describe_settings(model: UserModel, optimizer: UserOptimizer, strategy: Strategy) -> Settings:
+    settings: Settings = {"the optimizer": optimizer.name}
+    for slot, component in replace(strategy, inner=optimizer.stand_in).components():
+        # A function among a user's fields has another address in each process.
+        text = re.sub(r" at 0x\w+", "", repr(component))
+        # Saved states stay valid if a component, or its base class, gains an optional field.
+        settings[f"the strategy's {slot}"] = re.sub(r"\w+=None, |(, )?\w+=None\b", "", text)
+    settings["the strategy's timing"] = strategy.timing.value
+    for name, tensor in model.collect_tensors().items():
+        role = "trained" if name in model.trained else "untrained"
+        settings[f"the tensor {name}"] = f"{role} {tensor.dtype} {[*tensor.shape]}"
+    return settings
+
+
+def report_start(worker: Worker, strategy: Strategy, period: int) -> None:
+    """Print the lines and warnings of a start; `strategy` still has its own optimizer."""
+    setup = worker.buckets[0].setup
+    workers = worker.groups.workers.size
+    name = worker.optimizer.name
+    verb = "sets" if len(worker.optimizer.wrapped) == 1 else "set"
+    lines = [
+        f"{workers} worker(s) of {worker.groups.ranks_per_worker} rank(s); the first round has"
+        f" {period} local step(s). Your {name} {verb} their learning rate, momentum and weight"
+        " decay, in place of the strategy's values. The strategy"
+        f" {_describe_effects(worker, strategy)}."
+    ]
+    if readers := list_individual_update_readers(setup):
+        lines.append(
+            f"with {', '.join(readers)}, each rank receives the updates of all workers, so its"
+            " memory and traffic grow with their number."
+        )
+    elif len(worker.buckets[0].server.anchor) > 1:
+        lines.append(
+            "each rank holds a model of every worker, so its memory grows with their number."
+        )
+    for line in lines:
+        print(f"fedlocal: {line}", file=sys.stderr, flush=True)
+    report_stability(setup.strategy, len(setup.start))
+    _warn_of_other_optimizer(strategy, worker.optimizer)
+
+
+def _describe_effects(worker: Worker, strategy: Strategy) -> str:
+    effects = []
+    if type(strategy.correction) is not NoCorrection:
+        effects.append("corrects the gradients")
+        if decay := decay_of(strategy.correction):
+            effects.append(f"adds a weight decay of {decay:g} to them")
+    treatments = {
+        "keep": "leaves the optimizer's state alone",
+        "reset": "resets the optimizer's state in every round",
+        "average": "averages the optimizer's state in every round",
+    }
+    return ", and ".join([*effects, treatments[worker.optimizer.treatment]])
+
+
+def _warn_of_other_optimizer(strategy: Strategy, optimizer: UserOptimizer) -> None:
+    """Warn if no optimizer is of the strategy's kind; without a correction, SGD means any."""
+    defined = strategy.inner
+    sgds = [one for one in optimizer.wrapped if isinstance(one, SGD)]
+    if isinstance(defined, inner.AdamW):
+        expected = "Adam or AdamW"
+        matches = any(isinstance(one, Adam) for one in optimizer.wrapped)
+    elif isinstance(defined, inner.Momentum) and defined.momentum:
+        expected = "SGD with momentum"
+        matches = any(one.param_groups[0]["momentum"] for one in sgds)
+    else:
+        expected = "SGD"
+        matches = bool(sgds) or type(strategy.correction) is NoCorrection
+    if not matches:
+        warn(
+            f"this strategy is defined with {expected}, but the local steps are those of your"
+            f" {optimizer.name}; to compare with a simulation, give that the same optimizer",
+            stacklevel=5,
+        )

@@ -1,31 +1,45 @@
 """One rank's part of a worker: the rounds of all buckets, on the user's model and optimizer."""
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.ranks.flags import RoundFlags
+from fedlocal.migrations import upgrade
+from fedlocal.rounds.cohorts.client_table import ClientTable
+from fedlocal.rounds.ranks.group import RoundFlags
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.strategy import Strategy, check_compressor_formats, check_uplink_density
-from fedlocal.user_loop.agreement import CommonRound
-from fedlocal.user_loop.bucket import Bucket
-from fedlocal.user_loop.bucket_setup import BucketSetup
-from fedlocal.user_loop.buffers import ChangingBuffers
-from fedlocal.user_loop.groups import WorkerGroups, broadcast_from_first
-from fedlocal.user_loop.model import UserModel
+from fedlocal.user_loop.agreement import (
+    CommonRound,
+    WorkerGroups,
+    broadcast_from_first,
+    describe_difference,
+)
+from fedlocal.user_loop.bucket import Bucket, BucketSetup
+from fedlocal.user_loop.model import (
+    UserModel,
+    compute_ordered_checksum,
+    copy_to_cpu,
+    get_local_tensor,
+    slice_parameters,
+)
 from fedlocal.user_loop.optimizer import UserOptimizer
-from fedlocal.user_loop.slices import slice_parameters
-from fedlocal.user_loop.step_hook import get_dense_gradient
-from fedlocal.user_loop.strategy_checks import find_whole_model_component
+from fedlocal.user_loop.requirements import find_whole_model_component
+from fedlocal.user_loop.steps import get_dense_gradient
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.vectors.trees import Tree, is_present
+from fedlocal.vectors.trees import BufferSpec, Tree, is_present, leaves, tree_map, unflatten_like
 
 # One bucket is encoded while the previous one travels. More would add memory.
 _BUCKETS_IN_FLIGHT = 2
+
+# Float32 would round away the growth of a large counter, so these buffers travel as changes.
+_WIDE_DTYPES = (torch.int32, torch.int64, torch.float64)
 
 
 class Worker:
@@ -135,3 +149,157 @@ class Worker:
             return broadcast_from_first(buffers, self.groups.inside, device)
         # Without shards, only the first rank sends anyway.
         return buffers
+
+
+class ChangingBuffers:
+    """The buffers that any rank has changed so far, which every round averages.
+
+    The others are never sent: a constant mask may be larger than the model, or infinite.
+
+    Attributes:
+        constant: The initial checksum of each buffer that has not changed, by name.
+        global_values: The values after the last round of the changing and the wide buffers.
+    """
+
+    def __init__(self, model: UserModel) -> None:
+        self._model = model
+        buffers = model.collect_buffers()
+        self._shapes = {name: buffer.shape for name, buffer in buffers.items()}
+        self.constant = {name: compute_ordered_checksum(one) for name, one in buffers.items()}
+        self.global_values = {
+            name: one.detach().clone() for name, one in buffers.items() if one.dtype in _WIDE_DTYPES
+        }
+
+    def find_changes(self) -> list[bool]:
+        """Return for each entry of `constant` whether this rank has changed it."""
+        buffers = self._model.collect_buffers()
+        for name, buffer in buffers.items():
+            if buffer.shape != self._shapes[name]:
+                raise RuntimeError(
+                    f"the buffer {name} has changed its shape, so it cannot be averaged; register"
+                    " it with persistent=False"
+                )
+        values = copy_to_cpu(get_local_tensor(buffers[name]) for name in self.constant)
+        pairs = zip(values, self.constant.values(), strict=True)
+        return [compute_ordered_checksum(value) != checksum for value, checksum in pairs]
+
+    def add_changes(self, changes: Sequence[bool]) -> None:
+        """Average from now on the entries of `constant` for which `changes` is true."""
+        pairs = zip(self.constant.items(), changes, strict=True)
+        self.constant = dict(entry for entry, has_changed in pairs if not has_changed)
+
+    def read(self, like: Tensor) -> Tree:
+        """Return the changing buffers as a vector [B] with the dtype of `like`; () for none."""
+        spec = self._build_spec()
+        values = self._model.collect_buffers()
+        values |= {name: values[name] - base for name, base in self._collect_bases().items()}
+        return spec.flat(values, like).to(like) if spec.names else ()
+
+    def write_mean(self, mean: Tree) -> None:
+        """Copy the mean of the workers' results of `read` into the model."""
+        if is_present(mean):
+            values = self._build_spec().named(mean)
+            values |= {name: values[name] + base for name, base in self._collect_bases().items()}
+            self.global_values |= values
+            self.write_global_values()
+
+    def write_global_values(self) -> None:
+        """Copy the values after the last round into the model."""
+        self._model.load_tensors(self.global_values)
+
+    def _build_spec(self) -> BufferSpec:
+        names = tuple(name for name in self._shapes if name not in self.constant)
+        return BufferSpec.from_names(names, self._model.module)
+
+    def _collect_bases(self) -> dict[str, Tensor]:
+        """Return the finite values from which the changes of the wide buffers count."""
+        return {
+            name: value.nan_to_num(0, 0, 0)
+            for name, value in self.global_values.items()
+            if name not in self.constant and value.dtype in _WIDE_DTYPES
+        }
+
+
+def read_saved_state(saved: Any, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a saved state; raise ValueError unless a rank with these settings has saved it."""
+    if not isinstance(saved, Mapping) or "fedlocal_format" not in saved:
+        raise ValueError("this is no result of sync.state_dict(); load the state that it returned")
+    state = upgrade("synchronize", {**saved, "format": saved["fedlocal_format"]}, "this state")
+    if difference := describe_difference(settings, state["settings"], "in the saved state"):
+        raise ValueError(
+            f"{difference}; each rank must load the state that it has saved, with the same settings"
+        )
+    return state
+
+
+def export_worker(worker: Worker) -> dict[str, Any]:
+    """Return the weights, the optimizer and the strategy's states; tensors are not copied."""
+    tensors = worker.model.collect_tensors()
+    return {
+        "model": {name: get_local_tensor(tensor) for name, tensor in tensors.items()},
+        "optimizers": [one.state_dict() for one in worker.optimizer.wrapped],
+        "constant_buffers": dict(worker.buffers.constant),
+        "global_buffers": dict(worker.buffers.global_values),
+        "buckets": [export_tree((b.server._replace(buffers=()), b.client)) for b in worker.buckets],
+    }
+
+
+def restore_worker(worker: Worker, state: Mapping[str, Any], round_index: int) -> None:
+    """Continue the round `round_index` from a result of `export_worker`."""
+    sizes = [len(bucket.slices.like) for bucket in worker.buckets]
+    for bucket, saved in zip(worker.buckets, _resize_buckets(state["buckets"], sizes), strict=True):
+        states = restore_tree((bucket.server._replace(buffers=()), bucket.client), saved)
+        bucket.begin_round(round_index, *states)
+    worker.model.load_tensors(state["model"])
+    worker.buffers.constant = dict(state["constant_buffers"])
+    worker.buffers.global_values = {
+        name: value.to(worker.model.device) for name, value in state["global_buffers"].items()
+    }
+    for optimizer, saved in zip(worker.optimizer.wrapped, state["optimizers"], strict=True):
+        optimizer.load_state_dict(saved)
+
+
+def _resize_buckets(buckets: Sequence[list[Any]], sizes: list[int]) -> Sequence[list[Any]]:
+    """Return the leaves of saved buckets for buckets of these sizes, as on another device.
+
+    In every layout, the buckets hold the weights in the same order. A bucket's first leaf is its
+    part of the global models, [A, P].
+    """
+    saved_sizes = [bucket[0].shape[-1] for bucket in buckets]
+
+    def resize(parts: Sequence[Any]) -> Sequence[Any]:
+        if isinstance(parts[0], list):
+            columns = [resize(column) for column in zip(*parts, strict=True)]
+            return [[column[at] for column in columns] for at in range(len(sizes))]
+        if [tuple(getattr(part, "shape", ())[-1:]) for part in parts] == [*zip(saved_sizes)]:
+            return [part.clone() for part in torch.cat([*parts], -1).split(sizes, -1)]
+        # A value without an entry per weight, such as a count of steps, is equal in all buckets.
+        return [parts[0]] * len(sizes)
+
+    return buckets if saved_sizes == sizes else resize(buckets)
+
+
+def export_tree(tree: Tree) -> list[Any]:
+    """Return the leaves of a component's state as tensors and Python numbers."""
+    return [*map(_export_leaf, leaves(tree))]
+
+
+def restore_tree(like: Tree, saved: list[Any]) -> Tree:
+    """Return a result of `export_tree` with the structure, types and devices of `like`."""
+    return tree_map(_restore_leaf, like, unflatten_like(like, saved))
+
+
+def _export_leaf(leaf: Any) -> Any:
+    if isinstance(leaf, ClientTable):
+        return export_tree(leaf.take(np.arange(len(leaf))))
+    if isinstance(leaf, np.ndarray):
+        return torch.tensor(leaf)
+    return leaf.item() if isinstance(leaf, np.generic) else leaf
+
+
+def _restore_leaf(like: Any, saved: Any) -> Any:
+    if isinstance(like, ClientTable):
+        return like.put(np.arange(len(like)), restore_tree(like.fresh, saved))
+    if isinstance(like, np.ndarray):
+        return saved.cpu().numpy()
+    return saved.to(like.device) if isinstance(like, Tensor) else saved

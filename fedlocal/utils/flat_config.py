@@ -1,7 +1,10 @@
-"""Flatten a nested configuration to dotted keys."""
+"""A configuration as dotted keys, and the values that a run actually used."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
+
+# Strategies whose learning rate is not the top-level one. origin.json does not store `used`.
+STRATEGIES_WITH_LR = ("strategies.diloco", "strategies.sign_sgd")
 
 
 def flatten(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -29,3 +32,47 @@ def is_non_cpu_device_setting(key: str, value: Any) -> bool:
     [True, True, True, False]
     """
     return key == "device" and "cpu" not in str(value)
+
+
+def read_effective_setting_changes(metadata: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings whose effective value in a run replaced the top-level config value.
+
+    For example, a strategy may have its own learning rate, which takes precedence over `lr`.
+
+    Args:
+        metadata: Contents of the run's `summary.json` or `origin.json`.
+
+    Returns:
+        The value that the run actually used, by config key. None marks a setting that was ignored.
+
+    >>> strategy = {"_target_": "strategies.diloco", "lr": 0.001}
+    >>> read_effective_setting_changes({"config": {"lr": 0.3, "strategy": strategy}})
+    {'lr': 0.001}
+    """
+    if "used" in metadata:
+        return metadata["used"]
+    strategy = (metadata.get("config") or {}).get("strategy")
+    if not isinstance(strategy, Mapping) or strategy.get("_target_") not in STRATEGIES_WITH_LR:
+        return {}
+    return {"lr": strategy["lr"]}
+
+
+def to_effective_overrides(
+    overrides: Sequence[str], effective_values: Mapping[str, Any]
+) -> list[str]:
+    """Rewrite a run's command-line overrides to show the values that the run actually used.
+
+    Args:
+        overrides: Hydra overrides of the form "key=value".
+        effective_values: Actual values by config key. None marks an ignored setting, whose override
+            is dropped. Overrides of keys that are not listed stay unchanged.
+
+    >>> to_effective_overrides(["strategy=diloco", "lr=0.3"], {"lr": 0.001})
+    ['strategy=diloco', 'lr=0.001']
+    """
+    pairs = [(override, override.lstrip("+").partition("=")[0]) for override in overrides]
+    return [
+        f"{key}={effective_values[key]}" if key in effective_values else override
+        for override, key in pairs
+        if effective_values.get(key, override) is not None
+    ]

@@ -9,8 +9,8 @@ from hashlib import sha256
 from tempfile import TemporaryFile
 from typing import IO, Any
 
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.systems import is_windows
+from fedlocal.utils.machine.systems import is_windows
+from fedlocal.utils.text import escape_control_characters
 
 
 class ErrorIgnoringFile(io.FileIO):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection
 from functools import wraps
 from typing import Any, Protocol, overload
 
-from fedlocal.utils.signatures import read_signature
+from fedlocal.utils.user_code import read_signature
 
 # The stored word of each alias.
 STORED_SPELLINGS = {

@@ -19,18 +19,18 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 
-from fedlocal.data.loaders.seeded_call import capture_global_seed_calls
+from fedlocal.data.loaders.custom import capture_global_seed_calls
 from fedlocal.flower import flower_internals
 from fedlocal.flower.deploy.manager import EXCEPTION_PREFIX
 from fedlocal.flower.deploy.proxy import NODE_API_PATH
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
-from fedlocal.methods.module_structure import list_torch_hooks
-from fedlocal.objective.network import uncompiled
+from fedlocal.methods.state.module_values import list_torch_hooks
+from fedlocal.objective.network import model as uncompiled
 from fedlocal.objective.randomness import keyed_random
-from fedlocal.runtime.tracing.flop_count import count_flops
-from fedlocal.runtime.tracing.recorder import record_graph
+from fedlocal.runtime.tracing.backends import count_flops
+from fedlocal.runtime.tracing.trace import record_graph
 from fedlocal.utils import torch_private
-from fedlocal.vectors.global_rng import use_global_seed
+from fedlocal.vectors.rng import use_global_seed
 from tests.support.user_loop import single_rank
 
 FLOWER = Path(flwr.__file__).parent

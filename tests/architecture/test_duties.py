@@ -11,12 +11,12 @@ from tests.support.paths import ROOT
 MUST_MATCH = list_keys(Role.STACKED)
 DATA = ROOT / "fedlocal/data"
 # It wraps the arrays of a user's loader, whose origin the privacy accounting treats as unknown.
-USERS_LOADER = ("loaders/custom.py", "loaders/custom_arrays.py")
+USERS_LOADER = ("loaders/custom.py", "data/loaders/custom_contents.py")
 # Each of these has one call that copies all fields of another dataset.
 COPYING = [
     "dataset.py",
     "loaders/nodes/site_function.py",
-    "tables/unprepared.py",
+    "data/tables/source.py",
 ]
 # The top-level keys and groups in which the runs of a stacked batch may differ.
 MAY_DIFFER = (

@@ -8,7 +8,7 @@ from pathlib import Path
 import networkx
 import pytest
 
-from fedlocal.utils import run_layout
+from fedlocal.utils.files import run_layout
 from tests.architecture.sources import list_nodes, parse_file
 from tests.support.paths import ROOT
 from tests.support.strategies_in_conf import ALIASES
@@ -201,7 +201,7 @@ def test_uplink_and_downlink_offer_the_same():
 
 @pytest.mark.extended
 def test_one_module_names_the_files_of_a_run():
-    layout = FILES["fedlocal/utils/run_layout.py"]
+    layout = FILES["fedlocal/utils/files/run_layout.py"]
     names = {name for key, name in vars(run_layout).items() if key.isupper() and "." in name}
     assert not imported(layout) and "summary.json" in names
     for file, path in FILES.items():

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from fedlocal.utils.run_layout import CHECKSUMS
+from fedlocal.utils.files.run_layout import CHECKSUMS
 from tests.support import forks
 from tests.support.choices import sample
 

@@ -11,7 +11,7 @@ from fedlocal.config.compose import compose
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.jobs.tracker_labels import format_config_label
 from fedlocal.report.command import main as report
-from fedlocal.utils.folder_lock import lock_folder
+from fedlocal.utils.files.folder_lock import lock_folder
 
 pytestmark = pytest.mark.extended
 

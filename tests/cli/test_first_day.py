@@ -18,7 +18,7 @@ from fedlocal.config.compose import (
 )
 from fedlocal.slots import Compressor, Field
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.device import pick_device
+from fedlocal.utils.machine.device import pick_device
 from tests.support.golden import check_golden
 from tests.support.problems.least_squares import half_squared_error, least_squares
 from tests.support.strategies_in_conf import ANY_MODEL, strategy_of

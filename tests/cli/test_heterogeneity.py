@@ -5,7 +5,7 @@ import csv
 import numpy as np
 import pytest
 
-from fedlocal.rounds.extensions.diagnostics import DIAGNOSTIC_COLUMNS
+from fedlocal.rounds.extensions.columns import DIAGNOSTIC_COLUMNS
 
 pytestmark = pytest.mark.extended
 

@@ -8,7 +8,7 @@ import pytest
 
 import fedlocal
 from fedlocal.data.tables import rows as rows_module
-from fedlocal.data.tables.files import header
+from fedlocal.data.tables.files import layout
 from fedlocal.flower.deploy.command import main as deploy
 from fedlocal.jobs import run as run_module
 
@@ -205,7 +205,7 @@ def test_a_run_stores_its_reading_when_it_begins_and_goes_on_by_it(
         rows_module, "find_identifier_columns", lambda *_: {"weight": "names records"}
     )
     monkeypatch.setattr(rows_module, "find_target_name", lambda _: "chol")
-    monkeypatch.setattr(header, "_is_header_row", lambda *_: False)
+    monkeypatch.setattr(layout, "_is_header_row", lambda *_: False)
     assert cli("resume=run", "rounds=4").code == 0
     assert (
         json.loads((here / "run/summary.json").read_text())["params_sha256"]

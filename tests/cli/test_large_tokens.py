@@ -13,17 +13,17 @@ from fedlocal.api import large_batches
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data.loaders.text import tokens as tokens_module
-from fedlocal.data.windows import lazy_windows, scan_cache, token_stream
+from fedlocal.data.windows import lazy_windows, window_source
+from fedlocal.data.windows.lazy_windows import WindowTable
 from fedlocal.data.windows.window_source import WindowSource
-from fedlocal.data.windows.window_table import WindowTable
 from fedlocal.flower.run_comparison import digest_run_setup
-from fedlocal.objective.steps import accumulation
+from fedlocal.objective.steps import micro_batches
 from fedlocal.objective.steps.batch_loss import BatchLoss
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.cohort import build_cohort_work
-from fedlocal.rounds.evaluations import batching, client_scores, scoring
+from fedlocal.rounds.cohorts.cohort import build_cohort_work
+from fedlocal.rounds.evaluations import client_scores, model_outputs, scoring
 from fedlocal.rounds.run_state import RoundPlan
-from fedlocal.runs.checkpoints.identity import compute_run_identity
+from fedlocal.runs.record.description import compute_run_identity
 from fedlocal.runtime.tracing import trace
 from tests.support import fake_cuda
 from tests.support.flower.rig import Rig
@@ -76,7 +76,7 @@ def write(path, windows, context=8):
 @pytest.fixture(autouse=True)
 def file(here, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(here.parent / "cache"))
-    monkeypatch.setattr(scan_cache, "MIN_CACHED_TOKENS", 0)
+    monkeypatch.setattr(window_source, "MIN_CACHED_TOKENS", 0)
     write(here / "train.bin", WINDOWS)
 
 
@@ -218,8 +218,8 @@ def bytes_a_window(cli, here, monkeypatch, more, windows):
 def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more):
     write(here / "train.bin", 4000)
     rows, read = [], WindowSource.read
-    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 1 << 15)
-    monkeypatch.setattr(accumulation, "_TOKENS_AT_ONCE", 1 << 12)
+    monkeypatch.setattr(model_outputs, "MAX_OUTPUT_ELEMENTS", 1 << 15)
+    monkeypatch.setattr(micro_batches, "_TOKENS_AT_ONCE", 1 << 12)
     # Scans and digests read blocks of 256 windows.
     for module in (
         "data.windows.window_source.BLOCK_TOKENS",
@@ -270,11 +270,11 @@ def test_metrics_and_class_weights_are_summed_over_parts(cli, here, monkeypatch,
 
     for module in (scoring, client_scores):
         monkeypatch.setattr(module, "build_metric_inputs", counted)
-    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 50 * 8 * 20)
+    monkeypatch.setattr(model_outputs, "MAX_OUTPUT_ELEMENTS", 50 * 8 * 20)
     sets = "dataset.validation_fraction=0.2", "evaluate.clients=true", "evaluate.train_examples=0"
     settings = *RUN.split(), *sets, "rounds=1", "dtype=float64", *more.replace(", ", ",").split()
     assert cli(*settings, "hydra.run.dir=parts").code == 0 and max(sizes) == 50
-    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 1 << 30)
+    monkeypatch.setattr(model_outputs, "MAX_OUTPUT_ELEMENTS", 1 << 30)
     assert cli(*settings, "hydra.run.dir=whole").code == 0 and max(sizes) > 2000
     (parts,), (whole,) = (outcome(here / name)[0][-1:] for name in ("parts", "whole"))
     rounded = [key for key in whole if "loss" in key or "perplexity" in key]
@@ -383,8 +383,8 @@ def test_later_runs_read_only_their_batches(cli, here, monkeypatch):
     monkeypatch.setattr(
         WindowSource, "read", lambda *given: rows.append(len(given[1])) or read(*given)
     )
-    monkeypatch.setattr(token_stream.TokenStream, "_scan_tokens", None)
-    token_stream._OPEN_STREAMS.clear()
+    monkeypatch.setattr(window_source.TokenStream, "_scan_tokens", None)
+    window_source._OPEN_STREAMS.clear()
     assert cli(*RUN.split(), "rounds=3", "hydra.run.dir=first").code == 0
     assert cli(*RUN.split(), "partition=iid", "K=2", "seed=1", "hydra.run.dir=other").code == 0
     assert 0 < sum(rows) < WINDOWS / 20

@@ -5,8 +5,8 @@ import re
 import pytest
 
 from fedlocal.cli.failures import FULL_TRACEBACK_VARIABLE, print_traceback
-from fedlocal.runtime.explanation import format_execution_notice
 from fedlocal.runtime.group_size import describe_vmap_groups
+from fedlocal.runtime.vmapped import format_execution_notice
 from fedlocal.utils.checks import check_integer
 
 QUICK = ("dataset=quadratic", "K=2", "H=2", "rounds=2", "runtime=loop")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.utils.reading import read_json
+from fedlocal.utils.files.reading import read_json
 
 pytestmark = pytest.mark.extended
 

@@ -7,7 +7,7 @@ import pytest
 from fedlocal.cli import grid
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
-from fedlocal.utils.reading import read_json
+from fedlocal.utils.files.reading import read_json
 from hydra_plugins.fedlocal_sweeps import LocalLauncher
 
 pytestmark = pytest.mark.extended

@@ -20,9 +20,8 @@ from fedlocal.config.composer import compose_run
 from fedlocal.config.hydra_state import extend_hydra
 from fedlocal.config.per_strategy import select_own_overrides
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
-from fedlocal.slots.inner.adamw import LayeredAdamW
-from fedlocal.slots.inner.lars import LARS
-from fedlocal.slots.inner.muon import Muon
+from fedlocal.slots.inner.adamw import LayeredAdamW, Muon
+from fedlocal.slots.inner.sgd import LARS
 from strategies import fedavg
 from tests.support.large_cohorts import as_if_large
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture

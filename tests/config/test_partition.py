@@ -15,8 +15,7 @@ from fedlocal.config.partition import (
     build_partition,
     warn_of_missing_skew,
 )
-from fedlocal.data.dataset import Dataset
-from fedlocal.data.split_constraints import Ties
+from fedlocal.data.dataset import Dataset, Ties
 from tests.support.prices import PRICES, write_prices
 
 VALUES = np.random.default_rng(0).lognormal(size=(40, 1))

@@ -8,7 +8,7 @@ from omegaconf import OmegaConf
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.utils.reading import read_json
+from fedlocal.utils.files.reading import read_json
 
 pytestmark = pytest.mark.extended
 

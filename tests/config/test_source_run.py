@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 
-from fedlocal.utils.run_layout import IMAGE_FORMAT
+from fedlocal.utils.files.run_layout import IMAGE_FORMAT
 from tests.support.networks import stored  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.extended

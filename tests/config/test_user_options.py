@@ -11,7 +11,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.jobs.provenance import load_origin
-from fedlocal.utils.reading import read_json
+from fedlocal.utils.files.reading import read_json
 from fedlocal.utils.run_warnings import _log_first_occurrence
 
 SMALL = ("dataset=synthetic", "model=logistic", "K=4", "H=2", "rounds=2", "device=cpu")

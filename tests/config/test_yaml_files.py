@@ -7,7 +7,7 @@ import pytest
 
 from fedlocal.config.compose import compose
 from fedlocal.config.nesting import MAX_DEPTH
-from fedlocal.utils.reading import read_json
+from fedlocal.utils.files.reading import read_json
 
 TEXT = "# @package _global_\ndefaults:\n  - override /strategy: fedprox\nname: Zürich\n"
 

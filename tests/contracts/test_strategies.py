@@ -9,7 +9,7 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime import Loop, Vmapped

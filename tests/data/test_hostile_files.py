@@ -23,7 +23,7 @@ from PIL import Image
 from fedlocal import data
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.text import characters
-from fedlocal.utils import reading
+from fedlocal.utils.files import reading
 from tests.support.choices import FUZZ
 from tests.support.data.user_files import KINDS, SLOW, finished, mix, pictures, show, text
 from tests.support.paths import ROOT

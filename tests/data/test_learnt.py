@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fedlocal import data
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.loaders.nodes.on_nodes import on_nodes
 from fedlocal.data.stratified_split import split_off_validation_set
 from fedlocal.data.tables.machines.agreement import build_data_format_json, parse_data_format_json

@@ -11,7 +11,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
-from fedlocal.utils.reading import wrap_parse_errors
+from fedlocal.utils.files.reading import wrap_parse_errors
 from tests.support.data.user_files import KINDS
 
 POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 123456\n"

@@ -9,7 +9,7 @@ from sklearn.neighbors import KNeighborsClassifier
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import csv, on_nodes, read_table
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.held_out import hold_out_client_examples
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from tests.support.data.descriptions import describe_table

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import fedlocal
-from fedlocal.utils.signatures import read_signature
+from fedlocal.utils.user_code import read_signature
 from tests.released import surface
 from tests.support.strategies_in_conf import NAMES, OF_FEDOPT, SETTINGS
 
@@ -59,7 +59,7 @@ def test_a_name_has_one_meaning_in_a_package_and_its_parents():
 def test_names_that_clash_inside_fedlocal_are_exported_under_other_names():
     assert fedlocal.MSE.__module__ == "fedlocal.objective.criteria"
     assert fedlocal.MeanSquaredError.__module__ == "fedlocal.objective.metrics"
-    assert fedlocal.read_step_times.__module__ == "fedlocal.rounds.clock.measured_times"
+    assert fedlocal.read_step_times.__module__ == "fedlocal.rounds.clock.clock"
     assert fedlocal.read_availability.__module__.endswith(".availability_trace")
 
 

@@ -8,7 +8,7 @@ import pytest
 from fedlocal.flower.code_digest import digest_code
 from fedlocal.flower.run_comparison import PARTS
 from fedlocal.flower.transport import NodesMissing
-from fedlocal.utils.version import __version__
+from fedlocal.utils.source_code import __version__
 
 SOURCES = {"fedlocal/a.py": b"x = 1\n", "strategies/b.py": b"y = 2\n"}
 

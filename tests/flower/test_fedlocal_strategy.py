@@ -24,7 +24,7 @@ from fedlocal.rounds.evaluations.evaluated_model import compute_consensus_model
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import save_checkpoint
 from fedlocal.runs.results.run_result import build_run_result
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from tests.support.runs import MEASURED
 
 pytestmark = pytest.mark.extended

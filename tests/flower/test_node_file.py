@@ -13,7 +13,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 from fedlocal.flower.node_file import load_records, save_records
 from fedlocal.migrations.deployment import read_earlier_node_states
 from fedlocal.rounds.run_state import ClientState, PersonalState
-from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.files.reading import FileRefused
 from fedlocal.vectors.trees import leaves
 
 RECORDS = {

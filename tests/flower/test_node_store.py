@@ -12,7 +12,7 @@ from flwr.app import RecordDict
 from fedlocal.flower import node_store
 from fedlocal.flower.node_file import DamagedState
 from fedlocal.flower.node_store import CLIENT, MODEL, NO_ROUND, RecordStore, open_file_store
-from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.files.reading import FileRefused
 
 
 @pytest.fixture(params=["file", "records"])

@@ -5,7 +5,7 @@ from itertools import cycle
 import pytest
 import torch
 
-from fedlocal.rounds.extensions.faults import DropOut
+from fedlocal.rounds.extensions.availability import DropOut
 from fedlocal.rounds.messages.packing import OVERHEAD, count_message_bytes
 from fedlocal.runtime import Vmapped
 from fedlocal.slots.compress import TopK

@@ -3,10 +3,10 @@
 import pytest
 
 from fedlocal import Clock, DropOut
+from fedlocal.rounds.extensions.columns import DIAGNOSTIC_COLUMNS
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.extensions.diagnostics import DIAGNOSTIC_COLUMNS
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from strategies import anytime_minibatch, double_compression, local_sgd, overlap_local_sgd
 from tests.support.flower.rig import Rig
 from tests.support.problems.ragged import simulation, with_options

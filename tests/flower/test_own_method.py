@@ -34,7 +34,7 @@ from fedlocal.jobs.run import run_job
 from fedlocal.methods.packing import pack, unpack
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.ledger import load_ledger
-from fedlocal.utils.run_layout import CLIENT_MODELS, LEDGER, STOP
+from fedlocal.utils.files.run_layout import CLIENT_MODELS, LEDGER, STOP
 from tests.support.flower import own_methods
 from tests.support.flower.lab import NAMES
 from tests.support.run_folders import (

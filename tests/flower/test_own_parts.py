@@ -15,9 +15,9 @@ from fedlocal.flower.node_store import RecordStore
 from fedlocal.flower.run_comparison import digest_run_setup
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.clock import Clock
+from fedlocal.rounds.extensions.availability import DropOut
+from fedlocal.rounds.extensions.columns import GRADIENT_COLUMNS, Diagnostics
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.extensions.diagnostics import GRADIENT_COLUMNS, Diagnostics
-from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.messages.formats import MessageFormats
 from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.rounds.progress import initial_progress
@@ -26,7 +26,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.run_result import build_run_result
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.vectors.trees import concatenate, leaves
 from strategies import async_local_sgd, double_compression, fedavg, local_sgd, mime

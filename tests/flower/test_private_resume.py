@@ -22,7 +22,7 @@ from fedlocal.report.runs import read_rows
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks import MetricsFile
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_ON_NODES, PRIVATE_RUNS
 from tests.support.flower.site_files import COMMON, machines  # noqa: F401 - fixture
 from tests.support.gpu_fixtures import engine_in_process  # noqa: F401 - fixture

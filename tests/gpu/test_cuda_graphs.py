@@ -22,7 +22,7 @@ from fedlocal.models import gpt
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.fixed_widths import split_clients_into_fixed_sizes
+from fedlocal.runtime.round_parts import split_clients_into_fixed_sizes
 from fedlocal.runtime.tracing import layer_updates
 from fedlocal.runtime.tracing.backends import BackendSelector
 from fedlocal.runtime.tracing.cuda_graphs import CudaGraphStepLoop, _is_replay_close

@@ -120,7 +120,7 @@ def test_stacked_jobs_of_different_lengths(cli, values):
 def test_a_report_joins_runs_that_lack_the_key(cli, here):
     from fedlocal.report.runs import read_runs
     from fedlocal.report.selection.groups import group_runs
-    from fedlocal.utils.run_layout import CHECKSUMS
+    from fedlocal.utils.files.run_layout import CHECKSUMS
 
     for seed in "01":
         assert cli(*SMALL, f"seed={seed}", f"hydra.run.dir={seed}").code == 0

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from fedlocal.utils.device import pick_device
+from fedlocal.utils.machine.device import pick_device
 from fedlocal.utils.run_warnings import _log_first_occurrence
 
 TOO_OLD = (

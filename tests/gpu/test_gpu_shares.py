@@ -20,19 +20,19 @@ from fedlocal.flower.gpu_needs import GpuMemoryEstimate
 from fedlocal.flower.gpu_shares import ALL_GPUS_VISIBLE_ENV, assign_gpus
 from fedlocal.flower.shared.job_folder import JobFolder
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs import rank_start
-from fedlocal.runs.slot_trainer import SlotTrainer
-from fedlocal.runs.trainer import ActiveRun
-from fedlocal.runtime import rendezvous
+from fedlocal.runs import ranks as rank_start
+from fedlocal.runs.loop import ActiveRun
+from fedlocal.runs.trainers import SlotTrainer
+from fedlocal.runtime import distributed
+from fedlocal.runtime.distributed import set_up_ranks
 from fedlocal.runtime.group_size import GPU_SHARE, get_step_memory_budget
-from fedlocal.runtime.rendezvous import set_up_ranks
-from fedlocal.utils.device import (
+from fedlocal.utils.machine.device import (
+    ASSIGNED_GPU,
     AUTO_IS_CPU,
     MEMORY_SHARE_VARIABLE,
     get_gpu_memory_budget,
     pick_device,
 )
-from fedlocal.utils.gpu_assignment import ASSIGNED_GPU
 from fedlocal.vectors.trees import leaves
 from tests.support import fake_cuda
 from tests.support.data.streamed_sets import write_images
@@ -197,12 +197,12 @@ def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via
     monkeypatch.setattr(dist, "get_world_size", lambda: len(uuids))
     monkeypatch.setattr(dist, "get_rank", lambda: 0)
     started = []
-    monkeypatch.setattr(rendezvous, "CREATED_GROUPS", {})
+    monkeypatch.setattr(distributed, "CREATED_GROUPS", {})
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
     for name in ("init_process_group", "new_group"):
         monkeypatch.setattr(dist, name, lambda backend, **_: started.append(backend) or backend)
     monkeypatch.setattr(dist, "all_gather_object", gather)
-    rendezvous.join_process_group()
+    distributed.join_process_group()
     ranks, group = set_up_ranks(CUDA), "nccl" if via == CUDA else None
     assert (ranks.exchange_device, ranks.group) == (torch.device(via), group) and set_up_ranks(
         CUDA

@@ -11,8 +11,8 @@ import strategies
 from fedlocal import models
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.objective.checks import batch_checks, trial_examples
-from fedlocal.objective.stages import inspection, verification
+from fedlocal.objective import construction
+from fedlocal.objective.checks import batch_checks, set_sample
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
@@ -36,9 +36,9 @@ def only_counted(monkeypatch):
     monkeypatch.setattr(
         TracedFunction, "_check_program", lambda self, _, eager: self._build_program(eager.trees)
     )
-    monkeypatch.setattr(inspection, "is_output_batch_independent", lambda *_: True)
-    monkeypatch.setattr(verification, "check_gradient_matches_backward", lambda *_: None)
-    for module in (batch_checks, trial_examples):
+    monkeypatch.setattr(construction, "is_output_batch_independent", lambda *_: True)
+    monkeypatch.setattr(construction, "check_gradient_matches_backward", lambda *_: None)
+    for module in (batch_checks, set_sample):
         monkeypatch.setattr(module, "NUM_TRIAL_EXAMPLES", 2)
     # The compiler has no code for the stand-in.
     monkeypatch.setattr(backends, "can_compile", lambda: False)

@@ -16,8 +16,13 @@ from fedlocal.cli import hydra_job, processes
 from fedlocal.cli.processes import run_in_processes
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
-from fedlocal.utils.device import MEMORY_SHARE_VARIABLE, get_gpu_memory_budget, pick_device
-from fedlocal.utils.gpu_assignment import ASSIGNED_GPU, GpuPool
+from fedlocal.utils.machine.device import (
+    ASSIGNED_GPU,
+    MEMORY_SHARE_VARIABLE,
+    GpuPool,
+    get_gpu_memory_budget,
+    pick_device,
+)
 from tests.support import fake_cuda
 from tests.support.problems import ragged
 
@@ -73,7 +78,7 @@ def test_jobs_with_an_index_share_that_gpu():
 
 
 def test_auto_takes_the_assigned_gpu(monkeypatch):
-    monkeypatch.setattr("fedlocal.utils.device._resolve_auto_device", lambda: "gpu")
+    monkeypatch.setattr("fedlocal.utils.machine.device._resolve_auto_device", lambda: "gpu")
     assert places_of(2, 2, "auto") == [(0, 1), (1, 1)]
 
 

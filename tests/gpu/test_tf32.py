@@ -10,7 +10,7 @@ from torch.backends import cudnn
 
 import fedlocal
 from fedlocal import Evaluate
-from fedlocal.rounds.evaluations import batching
+from fedlocal.rounds.evaluations import model_outputs
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing.backends import compile_graph
 from fedlocal.runtime.tracing.traced_function import TracedFunction, TraceMismatch
@@ -85,7 +85,7 @@ def test_a_test_set_is_evaluated_in_batches():
 
 
 def test_sequences_are_scored_in_parts(monkeypatch):
-    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 100)
+    monkeypatch.setattr(model_outputs, "MAX_OUTPUT_ELEMENTS", 100)
     x = torch.randint(5, (300, 4), generator=DRAWS)
     model = RoundsLargeBatches(nn.Embedding(5, 5), 2)
     loss = fedlocal.CrossEntropy(class_dim=-1)

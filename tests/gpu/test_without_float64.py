@@ -5,10 +5,10 @@ import torch
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.objective.randomness.random_stream import KeyedStream
+from fedlocal.objective.randomness.random_ops import KeyedStream
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run_to_completion
-from fedlocal.slots.mixing.robust.coordinates import trimmed_mean, weighted_median
+from fedlocal.runs.trainers import run_to_completion
+from fedlocal.slots.mixing.robust.statistics import trimmed_mean, weighted_median
 from tests.support import fake_cuda
 
 SMALL = "dataset.limit=200 model.hidden=[8] K=8 H=2 rounds=2 batch_size=8"

@@ -8,8 +8,8 @@ from itertools import chain
 import pytest
 import torch
 
-from fedlocal.utils import systems
-from fedlocal.utils.device import pick_device
+from fedlocal.utils.machine import systems
+from fedlocal.utils.machine.device import pick_device
 from tests.support.devices import CPU_ONLY
 from tests.support.paths import ROOT
 from tests.support.systems import NOT_ON_WINDOWS, find_skip_reason

@@ -18,8 +18,8 @@ import fedlocal.rounds.single_round
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.runs import read_rows
 from fedlocal.runs.checkpoints.checkpoint import from_plain, load_checkpoint, save_checkpoint
-from fedlocal.utils.folder_lock import lock_folder
-from fedlocal.utils.run_layout import STATE
+from fedlocal.utils.files.folder_lock import lock_folder
+from fedlocal.utils.files.run_layout import STATE
 from tests.support.choices import sample
 from tests.support.runs import MEASURED
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture

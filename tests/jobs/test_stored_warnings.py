@@ -19,7 +19,7 @@ from fedlocal.runs import warnings_file
 from fedlocal.runs.warnings_file import read_warnings
 from fedlocal.runtime.stacked import batcher
 from fedlocal.utils import run_warnings
-from fedlocal.utils.checksums import verify_checksum
+from fedlocal.utils.files.checksums import verify_checksum
 from fedlocal.utils.run_warnings import get_logger, warn
 from partitions import classes_per_client
 from strategies import local_sgd, scaffold

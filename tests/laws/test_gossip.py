@@ -15,8 +15,7 @@ from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress import QSGD, Identity, QuantisedTopK, RandomK, ScaledSign, TopK
 from fedlocal.slots.inner.sgd import Momentum
 from fedlocal.slots.mixing import as_graph
-from fedlocal.slots.mixing.gossip import CompressedGossip
-from fedlocal.slots.mixing.gossip_step import ChocoStep, SparqStep
+from fedlocal.slots.mixing.gossip import ChocoStep, CompressedGossip, SparqStep
 from fedlocal.vectors.trees import ParamSpec
 from strategies.choco_sgd import choco_sgd
 from strategies.d_pasgd import d_pasgd

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 import fedlocal
 from fedlocal import Clock, DropOut
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.rounds.clock import Pareto, ShiftedExponential, Trace
 from fedlocal.rounds.extensions.deadline import Deadline
 from partitions import label_blocks, redundant

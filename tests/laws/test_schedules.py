@@ -15,9 +15,8 @@ import strategies
 from fedlocal import Clock
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.slots.inner.base import ConstantRate, Rate
-from fedlocal.slots.inner.lars import LARS
 from fedlocal.slots.inner.lr_schedules import CosineRate, InverseTimeRate, StepRate, WarmupRate
-from fedlocal.slots.inner.sgd import Momentum
+from fedlocal.slots.inner.sgd import LARS, Momentum
 from fedlocal.slots.period import AdaComm, ConstantPeriod, GapSet, StepPeriod, SwitchPeriod
 from fedlocal.slots.strategy import Strategy
 from strategies.adacomm import adacomm

@@ -12,7 +12,7 @@ from torch import nn
 
 import fedlocal
 from fedlocal import Checkpointing, Method
-from fedlocal.runs import method_trainer
+from fedlocal.runs import trainers
 from tests.support.methods.problem import (
     assert_close,
     create_mlp,
@@ -99,14 +99,14 @@ def rounds(monkeypatch):
     """The numbers of the rounds so far. The first run is killed in its fourth round."""
     numbers = []
 
-    def run_round(sim, server, state, original=method_trainer.run_round):
+    def run_round(sim, server, state, original=trainers.run_round):
         numbers.append(state.round_index + 1)
         outcome = original(sim, server, state)
         if len(numbers) == 4:
             raise Killed
         return outcome
 
-    monkeypatch.setattr(method_trainer, "run_round", run_round)
+    monkeypatch.setattr(trainers, "run_round", run_round)
     return numbers
 
 

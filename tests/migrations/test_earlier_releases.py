@@ -7,7 +7,7 @@ import pytest
 
 from fedlocal.migrations.releases import COMMITS
 from fedlocal.migrations.rules import RULES
-from fedlocal.runs.superseded_rules import _MEETS_RULE
+from fedlocal.runs.resume import _MEETS_RULE
 from tests.released.surface import tuples_of
 from tests.support.paths import ROOT
 

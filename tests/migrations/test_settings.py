@@ -5,7 +5,7 @@ from copy import deepcopy
 import pytest
 
 from fedlocal.migrations import FORMAT, upgrade
-from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.files.reading import FileRefused
 
 TOP_K = {"compressor": {"_target_": "fedlocal.compress.TopK"}}
 COPIES = {"strategy": {"_target_": "strategies.ri_sgd"}, "batch_size": 8}

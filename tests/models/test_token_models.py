@@ -8,8 +8,7 @@ from torch.nn import functional as F
 
 import fedlocal
 from fedlocal import models
-from fedlocal.models.attention import CausalAttention, causal_attention
-from fedlocal.models.recurrent import GRU
+from fedlocal.models.sequences import GRU, CausalAttention, causal_attention
 from fedlocal.objective.losses import cross_entropy
 from strategies import local_sgd
 

@@ -8,8 +8,7 @@ import torch
 from torch.nn import functional as F
 
 from fedlocal import MOON, simulate
-from fedlocal.objective.context_argument import takes_context
-from fedlocal.objective.loss_context import LossContext
+from fedlocal.objective.loss_context import LossContext, takes_context
 from strategies import fedproto, local_sgd
 from tests.support.usercode import plain
 from tests.support.usercode.context import RUNTIMES, Net, clients

@@ -11,7 +11,7 @@ from fedlocal import simulate
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.rounds.privacy.per_example_checks import check_per_example_gradients
+from fedlocal.rounds.privacy.example import check_per_example_gradients
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runtime import Vmapped
 from strategies import fedavg, fedprox, local_sgd, mime, scaffold

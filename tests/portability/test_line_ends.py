@@ -12,8 +12,8 @@ import pytest
 import fedlocal
 from fedlocal.migrations.results import verify_summary
 from fedlocal.report.command import main as report
-from fedlocal.utils.checksums import update_checksums
-from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.files.checksums import update_checksums
+from fedlocal.utils.files.reading import FileRefused
 
 pytestmark = pytest.mark.extended
 

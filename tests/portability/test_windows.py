@@ -21,8 +21,10 @@ from fedlocal.config.overrides import quote_for_hydra
 from fedlocal.flower.deploy.command import main as deploy
 from fedlocal.runs import loop
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
-from fedlocal.utils import busy_files, memory, outputs, systems
-from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils import outputs
+from fedlocal.utils.files import writing
+from fedlocal.utils.files.writing import write_atomically
+from fedlocal.utils.machine import memory, systems
 from strategies import fedavg
 from tests.support.paths import ROOT
 
@@ -51,13 +53,12 @@ GUARDED = {
     "fedlocal/flower/deploy/processes.py": "fedlocal-deploy starts no program",
     "fedlocal/flower/deploy/watchdog.py": "fedlocal-deploy supernode is refused",
     "fedlocal/data/lazy/prefetch.py": "hasattr",
-    "fedlocal/data/lazy/worker.py": "hasattr",
-    "fedlocal/data/windows/token_stream.py": "hasattr",
-    "fedlocal/rounds/ranks/state_file.py": "hasattr",
+    "fedlocal/data/windows/window_source.py": "hasattr",
+    "fedlocal/rounds/ranks/tables.py": "hasattr",
     "fedlocal/tracking/mlflow.py": "hasattr",
-    "fedlocal/utils/folder_lock.py": "Windows locks with msvcrt",
-    "fedlocal/utils/interrupt.py": "only after SIGUSR1 or SIGUSR2, which Windows lacks",
-    "fedlocal/utils/memory.py": "ImportError, and the test for glibc",
+    "fedlocal/utils/files/folder_lock.py": "Windows locks with msvcrt",
+    "fedlocal/utils/machine/interrupt.py": "only after SIGUSR1 or SIGUSR2, which Windows lacks",
+    "fedlocal/utils/machine/memory.py": "ImportError, and the test for glibc",
     "fedlocal/utils/run_warnings.py": "registers its fork hooks only outside Windows",
 }
 
@@ -154,7 +155,7 @@ def test_a_run_waits_for_files_that_are_busy_for_a_moment(windows, monkeypatch, 
     given = "dataset=quadratic", "K=2", "H=1", "rounds=2", "hydra.run.dir=run"
     assert cli(*given).code == 0
     with monkeypatch.context() as patched:
-        patched.setattr(busy_files, "sleep", lambda seconds: None)
+        patched.setattr(writing, "sleep", lambda seconds: None)
         patched.setattr(os, function, refuse_twice)
         assert cli("resume=run", "rounds=3", "checkpoint.keep=false").code == 0
     assert next(calls) > 3 and not Path("run/checkpoint").exists()
@@ -162,7 +163,7 @@ def test_a_run_waits_for_files_that_are_busy_for_a_moment(windows, monkeypatch, 
 
 def test_a_file_that_stays_busy_keeps_its_content(windows, monkeypatch, tmp_path):
     write_atomically(tmp_path / "a", "old")
-    monkeypatch.setattr(busy_files, "sleep", lambda seconds: None)
+    monkeypatch.setattr(writing, "sleep", lambda seconds: None)
     monkeypatch.setattr(os, "replace", Mock(side_effect=PermissionError))
     with pytest.raises(PermissionError):
         write_atomically(tmp_path / "a", "new")

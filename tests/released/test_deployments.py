@@ -163,7 +163,7 @@ def test_other_data_than_a_release_read_refuse_a_deployment_before_it_waits_for_
     lab = restore_lab("8fb1f4b", "states")
     origin = load_origin(lab.folder)._replace(superseded_rules=["parser"])
     monkeypatch.setattr("fedlocal.flower.server.superseded_rules.load_origin", lambda _: origin)
-    monkeypatch.setattr("fedlocal.runs.superseded_rules.digest_run_data", lambda _: "new")
+    monkeypatch.setattr("fedlocal.runs.resume.digest_run_data", lambda _: "new")
     lab.down.update(NAMES)
     check_refusal(lab, SITE_RUNS["states"], "its files were parsed differently")
 

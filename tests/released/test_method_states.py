@@ -7,9 +7,15 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal.methods.containers import create_container, describe_container_type
-from fedlocal.methods.packing import Packed, pack, read_state_graph, rebuild_packed_value
-from fedlocal.methods.protocol_state import read_internal_state
+from fedlocal.methods.packing import (
+    Packed,
+    create_container,
+    describe_container_type,
+    pack,
+    read_state_graph,
+    rebuild_packed_value,
+)
+from fedlocal.methods.state.protocol_state import read_internal_state
 from fedlocal.migrations.states import fit_method_state
 from fedlocal.slots.compress.feedback import FeedbackState
 from fedlocal.utils.tuple_names import find_tuple_class

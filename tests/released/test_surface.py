@@ -52,7 +52,7 @@ STORED = (
     "fedlocal.objective.gradients.LocalParts",
     "fedlocal.objective.layout.Layout",
     "fedlocal.rounds.attacks.updates.MimicState",
-    "fedlocal.rounds.client_table.Block",
+    "fedlocal.rounds.cohorts.client_table.Block",
     "fedlocal.rounds.evaluations.scoring.ClientScore",
     "fedlocal.rounds.extensions.regions.Traffic",
     "fedlocal.rounds.in_flight.InFlight",

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from fedlocal.report.listing import main
-from fedlocal.utils.folder_lock import lock_folder
+from fedlocal.utils.files.folder_lock import lock_folder
 
 
 def folder(path, given, summary=None, metrics="", checkpoint=False, began=0):

@@ -15,7 +15,7 @@ from rich.console import Console
 
 from fedlocal.report.command import main as report
 from fedlocal.report.folder import record_requested_file
-from fedlocal.utils import escaping
+from fedlocal.utils import text as escaping
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
 from tests.support.report.texts import TEXTS

@@ -15,8 +15,7 @@ from fedlocal.report.analysis.series import AXES, compute_learning_curve
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import FinishedRun, read_rows, read_runs
 from fedlocal.report.selection.groups import Group
-from fedlocal.rounds.cost_budget import CostBudget
-from fedlocal.rounds.goal import KeepBest
+from fedlocal.rounds.goal import CostBudget, KeepBest
 from tests.support.problems import ragged
 from tests.support.strategies_in_conf import composed
 

@@ -11,22 +11,21 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.cohorts.client_table import ClientTable, TableWriter
+from fedlocal.rounds.cohorts.memory_needs import list_components_needing_each_update
 from fedlocal.rounds.extensions.base import Extension
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.rounds.sum_readers import list_components_needing_each_update
-from fedlocal.rounds.table_writer import TableWriter
 from fedlocal.runs.callbacks import Callback
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.mixing import Median
-from fedlocal.utils import buffer_pool
-from fedlocal.utils.buffer_pool import BufferPool, remap_if_all_zero
+from fedlocal.utils.machine import buffer_pool
+from fedlocal.utils.machine.buffer_pool import BufferPool, remap_if_all_zero
 from fedlocal.vectors.trees import leaves, tree_map
 from strategies.scaffold import ControlVariates
 from tests.support.choices import sample
@@ -272,7 +271,7 @@ def test_the_loop_frees_no_state_unless_it_is_told_to():
 
 @pytest.mark.extended
 def test_spilled_blocks_are_merged_without_loading_them(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedlocal.rounds.client_table.MAX_BLOCKS", 20)
+    monkeypatch.setattr("fedlocal.rounds.cohorts.client_table.MAX_BLOCKS", 20)
     taken, take = [], ClientTable.take
     monkeypatch.setattr(ClientTable, "take", lambda t, ids: taken.append(len(ids)) or take(t, ids))
     table = ClientTable.of(torch.zeros(4), 50)

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedlocal import DropOut
-from fedlocal.rounds.extensions.faults import check_participation
+from fedlocal.rounds.extensions.availability import check_participation
 from fedlocal.slots.sampling import UniformSampling
 from fedlocal.vectors.rng import Purpose, derive_client_rng_keys
 

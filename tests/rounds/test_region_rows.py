@@ -10,7 +10,7 @@ import fedlocal
 from fedlocal.rounds.extensions.base import Extension
 from fedlocal.runs.callbacks import Callback
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
-from fedlocal.vectors.shared_rows import SharedRows
+from fedlocal.vectors.rows import SharedRows
 from fedlocal.vectors.trees import leaves
 from strategies import hierarchical_fedavg
 from strategies.hierarchical_fedavg import MeansOfRegions

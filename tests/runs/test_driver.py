@@ -15,8 +15,8 @@ from fedlocal.runs.callbacks import MetricsFile, OnRound
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.driver import drive_run
-from fedlocal.runs.trainer import RoundLoopSettings, Trainer, TrainerRoundOutput
-from fedlocal.utils.interrupt import Interrupted
+from fedlocal.runs.loop import RoundLoopSettings, Trainer, TrainerRoundOutput
+from fedlocal.utils.machine.interrupt import Interrupted
 
 pytestmark = pytest.mark.extended
 

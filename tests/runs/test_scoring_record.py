@@ -4,7 +4,7 @@ import pytest
 
 from fedlocal import Scoring
 from fedlocal.runs.scoring_record import ScoringRecord, read_scoring_record
-from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.files.reading import FileRefused
 
 RECORD = ScoringRecord(Scoring("multiclass", "logits", 255), 3)
 

@@ -8,9 +8,9 @@ from torch import nn
 
 from fedlocal import simulate
 from fedlocal.runtime import Vmapped, execution_plan, group_size
-from fedlocal.runtime.step_probe import StepProbe
+from fedlocal.runtime.execution_plan import StepProbe
 from fedlocal.runtime.tracing import trace
-from fedlocal.runtime.tracing.flop_count import count_flops, count_graph_flops
+from fedlocal.runtime.tracing.backends import count_flops, count_graph_flops
 from fedlocal.utils.torch_private import is_fake_tensor, is_in_func_transform
 from strategies import diloco, fedavg, scaffold
 

@@ -14,9 +14,9 @@ from safetensors.torch import load_file
 
 from fedlocal.cli.main import main
 from fedlocal.report.runs import read_rows
-from fedlocal.runs.rank_trainer import RankTrainer
+from fedlocal.runs.ranks import RankTrainer
 from fedlocal.runtime import Distributed
-from fedlocal.utils.launchers import PORTS, export_torchrun_variables, read_slurm_task_info
+from fedlocal.utils.machine.launchers import PORTS, export_torchrun_variables, read_slurm_task_info
 from tests.support.ranks import run_tasks, srun_variables
 
 pytestmark = pytest.mark.extended

@@ -13,16 +13,16 @@ from torch import nn
 
 import fedlocal
 import strategies as s
-from fedlocal.rounds import client
 from fedlocal.rounds.attacks import SignFlip
-from fedlocal.rounds.clock.workload import count_round_load, read_workload
+from fedlocal.rounds.client import client
+from fedlocal.rounds.clock.fitted import count_round_load, read_workload
+from fedlocal.rounds.cohorts.streaming import train_groups
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ranks import transfers
 from fedlocal.rounds.ranks.tables import list_stored_clients
-from fedlocal.rounds.streaming import train_groups
-from fedlocal.runs import rank_start
+from fedlocal.runs import ranks as rank_start
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
-from fedlocal.runs.rank_trainer import RankTrainer
+from fedlocal.runs.ranks import RankTrainer
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import QSGD, RandomK, ScaledSign, TopK

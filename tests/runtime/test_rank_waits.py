@@ -15,16 +15,16 @@ from torch import nn
 import fedlocal
 import strategies as s
 from fedlocal.rounds import single_round, synchronous
-from fedlocal.rounds.cohort import restrict_plan_members
+from fedlocal.rounds.cohorts.cohort import restrict_plan_members
 from fedlocal.rounds.goal import Goal
-from fedlocal.rounds.ranks import outboxes, training, transfers
-from fedlocal.runs import rank_start, rank_trainer, slot_trainer
+from fedlocal.rounds.ranks import training, transfers, uploads
+from fedlocal.runs import ranks, trainers
 from fedlocal.runs.callbacks import checkpoints
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runtime import Distributed
-from fedlocal.runtime.rendezvous import set_up_ranks
+from fedlocal.runtime.distributed import set_up_ranks
 from fedlocal.slots.compress import ScaledSign
-from fedlocal.utils.rank_error import RankError
+from fedlocal.utils.checks import RankError
 from tests.support.ranks import on_ranks, run_tasks
 from tests.support.runtime.rank_runs import (
     COCOD,
@@ -95,7 +95,7 @@ def test_an_ordinary_round_waits_once(size, tmp_path):
 def list_checkpoints_with_a_slow_clock(slow_rank):
     """Return the rounds that this rank saves, if each takes four minutes on `slow_rank` alone."""
     minutes, saved = [0], []
-    save = rank_trainer.RankTrainer.save
+    save = ranks.RankTrainer.save
 
     def pass_time(_):
         minutes[0] += 4 * (dist.get_rank() == slow_rank)
@@ -107,7 +107,7 @@ def list_checkpoints_with_a_slow_clock(slow_rank):
     case = {"strategy": FEDAVG, "rounds": 9, "checkpoint": Checkpointing(every=100)}
     with (
         patch.object(checkpoints, "monotonic", lambda: 60 * minutes[0]),
-        patch.object(rank_trainer.RankTrainer, "save", record_and_save),
+        patch.object(ranks.RankTrainer, "save", record_and_save),
     ):
         simulate(case | {"resume": f"run{slow_rank}"}, on_round=pass_time)
     return saved
@@ -221,9 +221,9 @@ def run_as_in_one_box():
 
     cases = [{"strategy": replace(FEDAVG, uplink=ScaledSign())}, {"strategy": s.choco_sgd(0.1, 2)}]
     with (
-        patch.object(rank_start, "set_up_ranks", set_up),
-        patch.object(outboxes, "PackedOutbox", side_effect=AssertionError),
-        patch.object(rank_start.log, "warning") as warn,
+        patch.object(ranks, "set_up_ranks", set_up),
+        patch.object(uploads, "PackedOutbox", side_effect=AssertionError),
+        patch.object(ranks.log, "warning") as warn,
     ):
         for case in cases:
             assert_same(describe(simulate(case)), describe(simulate(case, False)), 1e-11)
@@ -242,11 +242,9 @@ def read_wall_seconds(is_shared, folder=None):
     ticks = []
     case = {"strategy": FEDAVG, "resume": folder, "checkpoint": Checkpointing(every=1)}
     with ExitStack() as stack:
-        for module in (single_round, slot_trainer, rank_trainer):
+        for module in (single_round, trainers, ranks):
             stack.enter_context(patch.object(module, "perf_counter", ticks.__len__))
-        stack.enter_context(
-            patch.object(rank_trainer, "save_checkpoint", lambda *_: ticks.append(1))
-        )
+        stack.enter_context(patch.object(ranks, "save_checkpoint", lambda *_: ticks.append(1)))
         result = simulate(case, is_shared, on_round=ticks.append)
     return [row["wall_seconds"] for row in result.history]
 

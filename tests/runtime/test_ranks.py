@@ -16,18 +16,17 @@ from torch.nn import functional as F
 
 import fedlocal
 import strategies as s
-from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.cohorts.client_table import ClientTable
+from fedlocal.rounds.extensions.availability import DropOut
 from fedlocal.rounds.extensions.base import Extension
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.ranks.group import Ranks
-from fedlocal.rounds.ranks.state_file import ReceivedStateStore
-from fedlocal.rounds.ranks.tables import PartialTable, list_stored_clients
-from fedlocal.runs import rank_start
+from fedlocal.rounds.ranks.tables import PartialTable, ReceivedStateStore, list_stored_clients
+from fedlocal.runs import ranks
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
-from fedlocal.runs.rank_trainer import RankTrainer
+from fedlocal.runs.ranks import RankTrainer
 from fedlocal.runs.warnings_file import read_warnings
 from fedlocal.runtime import Distributed, Loop
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
@@ -316,7 +315,7 @@ def compare_unequal_ranks():
     # A rank that has been idle since the best round has one table for two rounds.
     worst = Checkpointing(every=1, best="test_loss", mode="max")
     idle = {"strategy": SCAFFOLD, "participation": 0.2, "rounds": 6, "checkpoint": worst}
-    with patch.object(rank_start.log, "warning") as warn:
+    with patch.object(ranks.log, "warning") as warn:
         assert_same(describe(simulate(idle, resume="idle")), describe(simulate(idle, False)), 1e-11)
         rank = dist.get_rank()
         shifted = [(x + rank, y) for x, y in ragged.ragged_clients()]

@@ -27,9 +27,9 @@ from fedlocal.slots.adapters import Adapters
 from fedlocal.slots.compress import ErrorFeedback, Identity
 from fedlocal.slots.correction import Chain, NoCorrection, Proximal
 from fedlocal.slots.inner import SGD
-from fedlocal.slots.inner.desynced import Desynced
+from fedlocal.slots.inner.wrappers import Desynced
 from fedlocal.slots.mixing import Median, Screening, WeightedMean
-from fedlocal.slots.mixing.per_client_controls import PerClient
+from fedlocal.slots.mixing.on_graph import PerClient
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.utils.snapshot import Snapshot
 from strategies import d_pasgd, dynamic_averaging, fedavg, local_only, local_sgd
@@ -155,7 +155,9 @@ def test_state_on_self_is_found_inside_of_wrappers():
 
 
 def test_state_on_self_in_a_cohort_that_is_streamed(monkeypatch):
-    monkeypatch.setattr("fedlocal.rounds.streaming.is_too_large_to_stack", lambda *sizes: True)
+    monkeypatch.setattr(
+        "fedlocal.rounds.cohorts.streaming.is_too_large_to_stack", lambda *sizes: True
+    )
     part = InCorrect()
     with pytest.warns(UserWarning, match="InCorrect"):
         simulate(replace(fedavg(0.1, H), correction=part), runtime=RECORDED)

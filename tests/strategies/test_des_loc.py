@@ -10,7 +10,7 @@ from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.slots.inner import AdamW
-from fedlocal.slots.inner.desynced import Desynced
+from fedlocal.slots.inner.wrappers import Desynced
 from strategies import des_loc, diloco, local_adam
 from tests.oracles.local_adam import local_adam as oracle
 from tests.support.problems import ragged

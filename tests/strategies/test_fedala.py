@@ -83,7 +83,7 @@ def test_learns_by_passes_over_mini_batches(runtime, participation, cohort, monk
     def draw_first_two(clients, members, steps, *others):
         return [np.tile(clients.examples(k)[:2], (4, 1)) for k in members]
 
-    monkeypatch.setattr("fedlocal.data.clients.Clients.cohort_batches", draw_first_two)
+    monkeypatch.setattr("fedlocal.data.clients.clients.Clients.cohort_batches", draw_first_two)
     problem, options = least_squares(), {"runtime": runtime, "participation": participation}
     with cohort():
         result = simulate(

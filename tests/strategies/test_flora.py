@@ -5,8 +5,8 @@ import pytest
 from torch import nn
 
 from fedlocal.rounds.clock import Clock
+from fedlocal.rounds.extensions.availability import DropOut
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.privacy import ExamplePrivacy
 from strategies import ditto, flora
 from tests.oracles.lora import local, means, new_a

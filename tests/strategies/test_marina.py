@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.vectors.rng import Purpose, create_generator
 from strategies.marina import marina

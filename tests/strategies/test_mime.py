@@ -3,7 +3,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from strategies.mime import mime

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 from torch import nn
 
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from strategies.fedavg import fedavg
 from strategies.per_fedavg import LookAhead, per_fedavg
 from tests.support.problems.least_squares import (

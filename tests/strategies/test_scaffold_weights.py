@@ -8,7 +8,7 @@ import pytest
 
 from fedlocal import Clock, Deadline
 from fedlocal.flower.user_app.strategy_checks import check_supports_user_loop
-from fedlocal.rounds.sum_readers import list_components_needing_each_update
+from fedlocal.rounds.cohorts.memory_needs import list_components_needing_each_update
 from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.mixing import Median, WeightedMean
 from fedlocal.slots.period import Epochs

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedlocal.utils.device import AUTO_IS_CPU
+from fedlocal.utils.machine.device import AUTO_IS_CPU
 
 # CUDA is hidden too, since Lightning, peft and `torch.random.fork_rng` look for it themselves.
 # Windows would drop an empty value.

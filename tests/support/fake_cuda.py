@@ -34,7 +34,7 @@ from torch import Tensor, nn
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 from fedlocal.runs.checkpoints import checkpoint
-from fedlocal.utils.device import has_float64
+from fedlocal.utils.machine.device import has_float64
 
 NAME = "gpu"
 aten = torch.ops.aten

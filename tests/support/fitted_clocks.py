@@ -2,8 +2,7 @@
 
 from dataclasses import replace
 
-from fedlocal.rounds.clock.fitted import FittedClock, write_clock
-from fedlocal.rounds.clock.workload import read_workload
+from fedlocal.rounds.clock.fitted import FittedClock, read_workload, write_clock
 from fedlocal.runs.results.workload import summarize_workload
 
 

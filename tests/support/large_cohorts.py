@@ -15,9 +15,9 @@ def as_if_large(block=1, pooled=True):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("fedlocal.vectors.running_sums.MAX_STACK_ELEMENTS", 0)
         patch.setattr("fedlocal.vectors.running_sums.BLOCK", block)
-        patch.setattr("fedlocal.rounds.client_table.LARGE_STATE_BYTES", 1)
+        patch.setattr("fedlocal.rounds.cohorts.client_table.LARGE_STATE_BYTES", 1)
         if pooled:
-            patch.setattr("fedlocal.utils.buffer_pool.MIN_POOLED_BYTES", 64)
+            patch.setattr("fedlocal.utils.machine.buffer_pool.MIN_POOLED_BYTES", 64)
         yield
 
 

@@ -1,6 +1,6 @@
 """Runs round by round, and how far two of them are apart."""
 
-from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.single_round import run_single_round

@@ -6,7 +6,7 @@ marker, it also reaches doctests and single cases.
 
 import pytest
 
-from fedlocal.utils.systems import is_windows
+from fedlocal.utils.machine.systems import is_windows
 
 _PRIVATE_API = "tests/architecture/test_private_apis.py::test_it_has_not_moved"
 _PROGRAM = "tests/released/test_programs.py::test_program"

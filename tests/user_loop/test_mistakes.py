@@ -17,7 +17,7 @@ import fedlocal
 import strategies
 from fedlocal import synchronize
 from fedlocal.slots.sampling import PoissonSampling
-from fedlocal.utils.rank_error import RankError
+from fedlocal.utils.checks import RankError
 from strategies import cocod_sgd, local_sgd, vrl_sgd
 from tests.support.user_loop import (
     Script,

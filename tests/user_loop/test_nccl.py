@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 import fedlocal
 import strategies
 from fedlocal.slots.compress import QSGD
-from fedlocal.user_loop import slices
+from fedlocal.user_loop import model as slices
 from tests.support.choices import sample
 from tests.support.host_cuda.nccl.ranks import Ranks, read_counter
 from tests.support.paths import ROOT

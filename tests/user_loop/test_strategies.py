@@ -19,8 +19,8 @@ import strategies
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.inner import Adam, AdamW
-from fedlocal.user_loop import slices
-from fedlocal.user_loop.strategy_checks import find_whole_model_component
+from fedlocal.user_loop import model as slices
+from fedlocal.user_loop.requirements import find_whole_model_component
 from fedlocal.vectors.trees import is_absent
 from tests.support.paths import ROOT
 from tests.support.user_loop import build_network, draw_batch, flatten, launch, single_rank

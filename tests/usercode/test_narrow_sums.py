@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal.rounds.client import Client
+from fedlocal.rounds.client.client import Client
 from fedlocal.slots.period import ConstantPeriod
 from strategies import adamw
 

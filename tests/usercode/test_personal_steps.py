@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from fedlocal import Deadline, simulate
 from fedlocal.runtime import Vmapped
 from fedlocal.slots import Period, Rate
-from fedlocal.slots.inner.around import OptimizerWrapper
+from fedlocal.slots.inner.wrappers import OptimizerWrapper
 from fedlocal.slots.period import Epochs
 from strategies import local_sgd, scaffold, vrl_sgd
 from tests.support.choices import sample

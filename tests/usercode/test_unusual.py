@@ -14,7 +14,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs import slot_trainer
+from fedlocal.runs import trainers
 from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd
@@ -214,7 +214,7 @@ def test_complex_buffers_on_the_command_line(dtype):
     chosen = f"model=own model._target_={file}.Rotary dtype={name} device=cpu"
     sim = build(compose(f"{given} {chosen}").cfg).simulation
     result = build_run_result(
-        sim, slot_trainer.run_to_completion(sim, initial_progress(sim), lambda _: None)
+        sim, trainers.run_to_completion(sim, initial_progress(sim), lambda _: None)
     )
     of_buffer, allowed = PRECISIONS[dtype]
     assert result.model.turn.dtype == of_buffer and result.model.turn.imag.abs().min() > 0.2

@@ -5,8 +5,8 @@ import sys
 import pytest
 
 from fedlocal.config.build import build
-from fedlocal.rounds import cohort_runner
-from fedlocal.utils import memory
+from fedlocal.rounds.cohorts import runner
+from fedlocal.utils.machine import memory
 from tests.support.strategies_in_conf import composed
 
 pytestmark = pytest.mark.extended
@@ -78,7 +78,7 @@ def test_large_blocks_are_kept_until_they_are_returned():
 @pytest.mark.parametrize(("free", "kept"), [(10**6, False), (10**12, True)])
 def test_large_blocks_are_kept_only_with_memory_to_spare(monkeypatch, free, kept):
     calls = []
-    monkeypatch.setattr(cohort_runner, "LARGEST_BLOCK_BYTES", 1000)
-    monkeypatch.setattr(cohort_runner, "read_available_memory", lambda: free)
-    monkeypatch.setattr(cohort_runner, "retain_large_freed_blocks", lambda: calls.append(True))
+    monkeypatch.setattr(runner, "LARGEST_BLOCK_BYTES", 1000)
+    monkeypatch.setattr(runner, "read_available_memory", lambda: free)
+    monkeypatch.setattr(runner, "retain_large_freed_blocks", lambda: calls.append(True))
     assert build(composed("device=cpu")).simulation.runner and any(calls) == kept

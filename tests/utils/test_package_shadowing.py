@@ -38,7 +38,7 @@ warnings.simplefilter("error", FutureWarning)
 import fedlocal, strategies, partitions
 from fedlocal.partitions import dirichlet
 from fedlocal.strategies import double_squeeze, vrl_sgd
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 print(strategies.mine(0.1, 2) == fedlocal.strategies.fedavg(0.1, 2), partitions.mine)
 from strategies import fednova
 from strategies.scaffold import scaffold

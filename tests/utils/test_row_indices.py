@@ -3,19 +3,19 @@
 import numpy as np
 import pytest
 
-from fedlocal.data.clients.poisson import draw_poisson_batches
+from fedlocal.data.clients.batches import draw_poisson_batches
 from fedlocal.data.stratified_split import _sample_stratified
-from fedlocal.utils import row_indices
+from fedlocal.utils import arrays
 
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
-    monkeypatch.setattr(row_indices, "BLOCK", 7)
+    monkeypatch.setattr(arrays, "BLOCK", 7)
 
 
 def test_rows_of_a_mask_take_four_bytes_each():
     mask = np.random.default_rng(0).random(100) < 0.3
-    rows = row_indices.find_true_indices(mask)
+    rows = arrays.find_true_indices(mask)
     assert rows.dtype == np.int32 and rows.tolist() == np.flatnonzero(mask).tolist()
 
 

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import fedlocal.rounds.messages.formats as noise
-import fedlocal.utils.threads as threads
+import fedlocal.utils.machine.threads as threads
 from fedlocal.rounds.messages.formats import draw_compression_randomness
 from fedlocal.slots.compress import QSGD, Identity
 from fedlocal.vectors.rng import Purpose, create_generator

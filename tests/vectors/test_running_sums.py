@@ -7,13 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedlocal.vectors.lengths import l2_norm
-from fedlocal.vectors.running_sums import RunningSums
-from fedlocal.vectors.stacking import (
+from fedlocal.vectors.rows import (
     RowReorderBuffer,
     accumulate_weighted_sum,
     add_rows_to_sums,
     assemble_rows,
 )
+from fedlocal.vectors.running_sums import RunningSums
 from fedlocal.vectors.trees import weighted_mean
 
 

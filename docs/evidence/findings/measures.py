@@ -12,7 +12,7 @@ from sklearn.metrics import log_loss
 
 from fedlocal.data import digits, quadratic
 from fedlocal.report.runs import FinishedRun
-from fedlocal.utils.signatures import read_signature
+from fedlocal.utils.user_code import read_signature
 
 OBJECTIVE = "train_objective"
 

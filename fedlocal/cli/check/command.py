@@ -3,8 +3,8 @@
 import argparse
 import sys
 
-from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.outputs import ignore_stdio_errors
+from fedlocal.utils.text import escape_control_characters
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -30,7 +30,7 @@ def main(arguments: list[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     # After the arguments: torch takes seconds to import.
     from fedlocal.cli.check.report import run_checks_and_print_report
-    from fedlocal.utils.device import pick_device
+    from fedlocal.utils.machine.device import pick_device
 
     try:
         device = pick_device(options.device)

@@ -25,13 +25,12 @@ from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.local_run import run_to_result
 from fedlocal.runs.results.run_result import build_run_result
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from fedlocal.runtime.tracing import backends
 from fedlocal.runtime.tracing.trace import shorten_error
-from fedlocal.utils.determinism import use_cudnn_determinism
-from fedlocal.utils.device import has_float64
-from fedlocal.utils.reading import read_json
-from fedlocal.utils.run_layout import MODEL, SUMMARY
+from fedlocal.utils.files.reading import read_json
+from fedlocal.utils.files.run_layout import MODEL, SUMMARY
+from fedlocal.utils.machine.device import has_float64, use_cudnn_determinism
 
 # Mixed precision may differ from float32 by its machine epsilon; TF32 has the digits of float16.
 _MIXED_TOLERANCES = {

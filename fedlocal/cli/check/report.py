@@ -29,11 +29,10 @@ from fedlocal.cli.check.comparison import (
 )
 from fedlocal.cli.check.speed import WORKLOADS, BenchmarkSize, benchmark_workload
 from fedlocal.runtime.tracing.cuda_graphs import supports_cuda_graphs
-from fedlocal.utils.device import describe_device, get_gpu_memory_budget
-from fedlocal.utils.escaping import escape_control_characters, escape_markdown
-from fedlocal.utils.plurals import format_count
+from fedlocal.utils.machine.device import describe_device, get_gpu_memory_budget
 from fedlocal.utils.run_warnings import collect_warnings, suppress_warnings
-from fedlocal.utils.version import __version__
+from fedlocal.utils.source_code import __version__
+from fedlocal.utils.text import escape_control_characters, escape_markdown, format_count
 
 # The cases that are run twice: a perceptron, convolutions and attention.
 REPRODUCIBILITY_CASES = ("strategy=scaffold", "model=lenet5", "model=resnet18_gn", "model=gpt")

@@ -22,8 +22,8 @@ from fedlocal.rounds.single_round import run_single_round
 from fedlocal.slots import Strategy
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.period import ConstantPeriod
-from fedlocal.utils.device import read_synchronized_time
-from fedlocal.utils.memory import release_freed_memory
+from fedlocal.utils.machine.device import read_synchronized_time
+from fedlocal.utils.machine.memory import release_freed_memory
 
 _LEARNING_RATE = 0.01
 _VOCABULARY_SIZE = 65

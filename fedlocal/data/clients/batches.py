@@ -1,4 +1,4 @@
-"""Draw a client's mini-batches from random permutations of its examples.
+"""Draw a client's mini-batches from random permutations of its examples, or by Poisson sampling.
 
 A client that holds at most `batch_size` examples uses all of them in every step; any other client
 has batches of `batch_size`. Redundant chunks add to that, up to the cap of `batch_cap.py`.
@@ -6,10 +6,16 @@ has batches of `batch_size`. Redundant chunks add to that, up to the cap of `bat
 mask.
 """
 
-import numpy as np
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from math import ceil, sqrt
+from typing import Any
 
-from fedlocal.data.clients.chunks import Chunks
-from fedlocal.utils.arrays import IntArray
+import numpy as np
+from numpy.typing import NDArray
+
+from fedlocal.utils.arrays import BLOCK, IntArray, iterate_row_slices
+from fedlocal.utils.checks import check_integer
 
 # A pool of at least `LARGE_POOL_SIZE` examples is sampled without a full shuffle if the round uses
 # at most 1 / `MIN_POOL_TO_DRAW_RATIO` of the pool.
@@ -18,6 +24,12 @@ MIN_POOL_TO_DRAW_RATIO = 32
 
 # Subsets of a client's examples that are sampled separately, each with its examples per batch.
 Strata = list[tuple[IntArray, int]]
+
+# Index arrays of one client; the first one is the client's own chunk.
+Chunks = Sequence[IntArray]
+
+# None takes full batches. A tuple has an entry for each client, and its entries are not all equal.
+BatchSize = int | tuple[int, ...] | None
 
 
 def compute_batch_quotas(chunks: Chunks, batch_size: int | None, cap: int | None) -> list[int]:
@@ -206,3 +218,178 @@ def _sample_distinct_indices(
     drawn = rng.integers(population_size, size=2 * count + 20)
     _, first = np.unique(drawn, return_index=True)
     return drawn[np.sort(first)[:count]]
+
+
+def draw_poisson_batches(
+    example_indices: IntArray, steps: int, batch_size: int | None, rng: np.random.Generator
+) -> tuple[IntArray, IntArray]:
+    """Draw mini-batches by Poisson sampling: each example is included independently.
+
+    `example_indices` are the client's example indices, and `batch_size` is the expected batch size.
+
+    Returns:
+        Example indices [steps, b], where each row has the sampled batch followed by padding; and
+        the actual and the expected batch size of each step, [steps, 2].
+    """
+    count = len(example_indices)
+    expected = min(batch_size or count, count)
+    draws = (
+        part.start + np.flatnonzero(rng.random(part.stop - part.start) < expected / count)
+        for part in iterate_row_slices(steps * count)
+    )
+    step, sampled = np.divmod(np.concatenate([*draws]), count)
+    sizes = np.bincount(step, minlength=steps)
+    # Batches of nearly all rounds have this width, so that a step is traced once.
+    usual_width = min(count, ceil(expected + 4 * sqrt(expected)))
+    order = _pad_batches(step, sampled, sizes, max(usual_width, int(sizes.max())))
+    return example_indices[order], np.stack([sizes, np.full(steps, expected)], axis=1)
+
+
+def _pad_batches(
+    step_ids: IntArray, sampled_indices: IntArray, batch_sizes: IntArray, padded_size: int
+) -> IntArray:
+    """Arrange Poisson-sampled batches of varying sizes as an index array [steps, width].
+
+    Each row has one step's batch, padded with the lowest indices that are not in that batch.
+
+    Args:
+        step_ids: Step of each sampled example, sorted, [m].
+        sampled_indices: The sampled examples, increasing within a step, [m].
+        batch_sizes: Number of sampled examples in each step, [steps].
+        padded_size: At least the largest of the sizes.
+    """
+    is_sampled = np.zeros((len(batch_sizes), padded_size), dtype=bool)
+    is_sampled[
+        step_ids[sampled_indices < padded_size], sampled_indices[sampled_indices < padded_size]
+    ] = True
+    unsampled_first = np.argsort(is_sampled, axis=1, kind="stable")
+    order = np.empty_like(unsampled_first)
+    is_real = np.arange(padded_size) < batch_sizes[:, None]
+    order[is_real] = sampled_indices
+    order[~is_real] = unsampled_first[~is_real[:, ::-1]]
+    return order
+
+
+def check_client_indices_and_weights(
+    client_indices: Sequence[Chunks], num_weights: int, num_examples: int
+) -> None:
+    """Raise ValueError unless each client has a weight, an example, and in-range indices.
+
+    Args:
+        client_indices: Each client's arrays of indices into the pool of examples.
+        num_weights: Length of `Clients.counts`, the clients' weights.
+        num_examples: Number of examples in the pool.
+    """
+    if len(client_indices) == 0 or num_weights != len(client_indices):
+        raise ValueError(
+            f"there are {num_weights} counts for {len(client_indices)} clients; one for each"
+            " is needed, and at least one client"
+        )
+    for client, chunks in enumerate(client_indices):
+        if not chunks or len(chunks[0]) == 0:
+            raise ValueError(
+                f"client {client} holds no example of its own; use fewer clients, or a"
+                " partition with min_size of at least 1"
+            )
+    if not all(
+        _are_in_bounds(part, num_examples) for part in iterate_merged_index_arrays(client_indices)
+    ):
+        validity = (
+            _are_in_bounds(np.concatenate(chunks), num_examples) for chunks in client_indices
+        )
+        client = next(client for client, is_valid in enumerate(validity) if not is_valid)
+        raise ValueError(f"client {client} holds indices outside 0..{num_examples - 1}")
+
+
+def iterate_merged_index_arrays(client_indices: Sequence[Chunks]) -> Iterator[IntArray]:
+    """Yield the example indices of all clients in a few arrays, for fast vectorized scans.
+
+    Each client has one or more index arrays. Small arrays are concatenated, and large ones are
+    yielded without a copy. An array that several clients share is included once.
+    """
+    all_chunks = [chunk for chunks in client_indices for chunk in chunks]
+    distinct = [*dict(zip(map(id, all_chunks), all_chunks, strict=True)).values()]
+    parts = np.cumsum([*map(len, distinct)]) // BLOCK
+    cuts = np.flatnonzero(np.diff(parts, prepend=-1, append=-1))
+    for low, high in pairwise(cuts.tolist()):
+        # Only the first chunk of a part can be larger than a block.
+        yield distinct[low]
+        if others := distinct[low + 1 : high]:
+            yield np.concatenate(others)
+
+
+def mark_held_examples(client_indices: Sequence[Chunks], num_examples: int) -> NDArray[np.bool_]:
+    """Return a mask [num_examples] of the examples that are in any client's index arrays."""
+    # Marking is faster than sorting, and several clients may hold the same examples.
+    marked = np.zeros(num_examples, dtype=bool)
+    for part in iterate_merged_index_arrays(client_indices):
+        marked[part] = True
+    return marked
+
+
+def _are_in_bounds(indices: IntArray, count: int) -> bool:
+    return not len(indices) or bool(indices.min() >= 0 and indices.max() < count)
+
+
+def is_per_client_batch_size(batch_size: Any) -> bool:
+    """Return whether `batch_size` lists sizes per client, rather than one size for all."""
+    is_sequence = isinstance(batch_size, Sequence) and not isinstance(batch_size, str | bytes)
+    return is_sequence or getattr(batch_size, "ndim", 0) > 0
+
+
+def list_batch_sizes(batch_size: Any) -> list[int]:
+    """Return the numbers in a `batch_size`, with 0 for full batches.
+
+    >>> list_batch_sizes(None), list_batch_sizes(8), list_batch_sizes((8, 32))
+    ([0], [8], [8, 32])
+    """
+    return [*map(int, batch_size)] if is_per_client_batch_size(batch_size) else [batch_size or 0]
+
+
+def check_batch_size(batch_size: Any) -> None:
+    """Raise ValueError unless a `batch_size` is None, a count or a list of positive counts."""
+    if is_per_client_batch_size(batch_size) and len(batch_size):
+        for place, size in enumerate(batch_size):
+            check_integer(
+                f"batch_size[{place}]",
+                size,
+                1,
+                "; for a full batch, give at least the client's number of examples",
+            )
+    elif batch_size is not None:
+        check_integer("batch_size", batch_size, 0, "; 0 takes the full batch")
+
+
+def assign_batch_sizes(batch_size: Any, num_clients: int) -> BatchSize:
+    """Return the batch sizes of `num_clients` clients, repeating a shorter list cyclically.
+
+    If all sizes are equal, the result is that one number, or None for full batches.
+
+    Raises:
+        ValueError: There are more sizes than clients.
+
+    >>> assign_batch_sizes([8, 32], 3), assign_batch_sizes([8, 8], 3)
+    ((8, 32, 8), 8)
+    """
+    sizes = list_batch_sizes(batch_size)
+    if len(sizes) > num_clients:
+        raise ValueError(
+            f"batch_size has {len(sizes)} entries, and the run has K={num_clients}; give at most"
+            " one size for each client"
+        )
+    if len(set(sizes)) == 1:
+        return sizes[0] or None
+    return tuple(sizes[client % len(sizes)] for client in range(num_clients))
+
+
+def get_client_batch_size(batch_size: BatchSize, client: int) -> int | None:
+    """Return the batch size of one client."""
+    return batch_size[client] if isinstance(batch_size, tuple) else batch_size
+
+
+def find_smallest_batch_size(batch_size: BatchSize) -> int:
+    """Return the smallest batch size of any client; 0 if the clients use full batches.
+
+    The simulated step time `Clock.seconds_per_step` refers to a batch of this size.
+    """
+    return min(list_batch_sizes(batch_size))

@@ -13,16 +13,15 @@ from typing import Any, Literal, get_args
 
 import numpy as np
 
-from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batch_cap import compute_batch_cap
-from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
 from fedlocal.data.clients.batches import (
+    BatchSize,
+    get_client_batch_size,
     interleave_batch_pairs,
     plan_batch_pairs,
     plan_batches,
 )
-from fedlocal.data.clients.epochs import EpochPlan, plan_epoch
-from fedlocal.data.clients.loaders import LoaderClients
+from fedlocal.data.clients.clients import Clients, compute_batch_cap
+from fedlocal.data.clients.loaders import EpochPlan, LoaderClients, plan_epoch
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.rng import Purpose, create_generator
 

@@ -13,25 +13,24 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from fedlocal.data.lazy.examples import BatchRequest
+from fedlocal.data.lazy.examples import BatchRequest, concat_labels_without_loading
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.inspection import (
+from fedlocal.data.lazy.prefetch import Prefetcher
+from fedlocal.data.lazy.stream import (
     ExampleMetadata,
     MetadataRequest,
+    Stream,
     select_spaced_rows,
     stack_labels_if_complete,
     warn_of_slow_target_scan,
 )
-from fedlocal.data.lazy.listings import concat_labels_without_loading
-from fedlocal.data.lazy.prefetch import Prefetcher
-from fedlocal.data.lazy.stream import Stream
 from fedlocal.data.lazy.structures import (
     hash_nested_values,
     iterate_leaf_values,
     move_and_cast_batch,
 )
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.errors import HookError
+from fedlocal.utils.checks import HookError
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

@@ -26,8 +26,8 @@ from torch.fx.node import map_aggregate
 from fedlocal.data.lazy.examples import BatchRequest
 from fedlocal.data.lazy.stream import ExampleStream
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.memory import read_available_memory
-from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.files.reading import FileRefused
+from fedlocal.utils.machine.memory import read_available_memory
 from fedlocal.utils.torch_private import (
     TO_COPY,
     TensorWithoutMemory,

@@ -26,23 +26,26 @@ from fedlocal.data.examples import (
 )
 from fedlocal.data.hf_columns import is_hf_dataset
 from fedlocal.data.lazy.collated import CollatedInputs, CollatedStream
-from fedlocal.data.lazy.datasets import can_stream, create_streamed_inputs
+from fedlocal.data.lazy.datasets import (
+    can_stream,
+    create_streamed_inputs,
+    load_xy_datasets_into_memory,
+)
 from fedlocal.data.lazy.examples import (
     LazyDataset,
     LazyExamples,
     is_array_dataset,
     open_lazy_dataset,
 )
-from fedlocal.data.lazy.inspection import (
+from fedlocal.data.lazy.loader_options import warn_of_unused_options
+from fedlocal.data.lazy.prefetch import Prefetcher
+from fedlocal.data.lazy.stream import (
     ACCUMULATING_MESSAGE,
     OVERWRITTEN_MESSAGE,
     UNREPEATABLE_MESSAGE,
     ReproducibilityProbe,
     select_spaced_rows,
 )
-from fedlocal.data.lazy.loader_options import warn_of_unused_options
-from fedlocal.data.lazy.loading import load_xy_datasets_into_memory
-from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.data.lazy.structures import is_flat_xy_pair
 from fedlocal.data.memory_check import DataTooLarge, check_data_fits_in_memory
 from fedlocal.data.pixels import Pixels

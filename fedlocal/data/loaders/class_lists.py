@@ -10,11 +10,7 @@ from typing import Any
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 from fedlocal.data.hf_columns import find_target_column, is_hf_dataset
-from fedlocal.data.tables.machines.class_numbering import (
-    ClassNumbering,
-    check_class_numberings,
-    index_class_names,
-)
+from fedlocal.data.loaders.names import ClassNumbering, check_class_numberings, index_class_names
 
 SHARED_CLASSES_ADVICE = "give all of them one list of classes"
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.utils.reading import FileRefused, read_decompressed_bytes, wrap_parse_errors
+from fedlocal.utils.files.reading import FileRefused, read_decompressed_bytes, wrap_parse_errors
 
 # First bytes of files, by the program that unpacks them.
 _COMPRESSION_SIGNATURES = {

@@ -28,7 +28,7 @@ from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.columns import BadCell, column_to_floats
 from fedlocal.data.tables.files.frames import read_table_file
 from fedlocal.data.tables.preparation import Preparation
-from fedlocal.data.tables.public_file import read_public_column_metadata
+from fedlocal.data.tables.public import read_public_column_metadata
 from fedlocal.data.tables.schema_check import find_schema_warnings
 from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.data.tables.target import Target
@@ -84,7 +84,7 @@ def heart_disease(
         per_hospital: Fit on each hospital's own training examples, as hospitals that share no
             statistics must; numbers that a hospital never measures become 0.
         preparation: File with ranges and categories of `COLUMNS` that are public knowledge; see
-            `fedlocal.data.tables.public_file`. None fits them on the training examples.
+            `fedlocal.data.tables.public`. None fits them on the training examples.
         test_rows: Indices of the test patients, numbered consecutively across the four files; they
             replace the random split.
 

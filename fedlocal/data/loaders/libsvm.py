@@ -21,11 +21,7 @@ from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.columns import format_name_list
-from fedlocal.utils.reading import (
-    check_unpacked_size,
-    read_text,
-    wrap_memory_errors,
-)
+from fedlocal.utils.files.reading import check_unpacked_size, read_text, wrap_memory_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

@@ -14,7 +14,7 @@ from fedlocal.data.tables.columns import (
     uppercase_text_column,
 )
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.systems import quote_argument
+from fedlocal.utils.machine.systems import quote_argument
 
 # Column names of identifiers if no value repeats: id, PassengerId, customerID, No.
 _EXPLICIT_ID_NAME = re.compile(

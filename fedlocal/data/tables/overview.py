@@ -17,7 +17,7 @@ from fedlocal.data.tables.columns import (
 )
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.escaping import escape_csv_cell
+from fedlocal.utils.text import escape_csv_cell
 
 # Maximum numbers of individually printed clients, and of printed lines per kind.
 MAX_PRINTED_CLIENTS = 10

@@ -5,7 +5,8 @@ when a run begins, and applied to any rows with the same columns.
 """
 
 import json
-from collections.abc import Collection, Mapping
+import re
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -14,10 +15,9 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.class_predictions import tabulate_class_predictions
 from fedlocal.data.tables.columns import Frame, format_name_list
 from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.data.tables.inputs import (
+from fedlocal.data.tables.fitting import (
     Category,
     ColumnRule,
     Number,
@@ -25,14 +25,14 @@ from fedlocal.data.tables.inputs import (
     column_rule_from_json,
     encode_columns,
 )
-from fedlocal.data.tables.notation import Notation, match_column_case
+from fedlocal.data.tables.missing import Notation, match_column_case
 from fedlocal.data.tables.sheets import check_required_columns, frame_to_sheet
 from fedlocal.data.tables.target import Target
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.data.terms import Term
 from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
+from fedlocal.utils.files.reading import FileRefused, read_json, wrap_parse_errors
 
 # Name of the shared preprocessing file, which lies next to each machine's data.
 COLUMNS_FILE = "columns.json"
@@ -264,3 +264,28 @@ def parse_table_preprocessing(path: Path, file_content: Mapping[str, Any]) -> Pr
                 f" describe {path.name} OTHER.json > {COLUMNS_FILE}`"
             )
         return Preparation.from_json(upgrade("preparation", dict(file_content), path))
+
+
+def tabulate_class_predictions(
+    outputs: FloatArray, classes: Sequence[str], name: str, index: Any
+) -> Frame:
+    """Return a data frame with each row's predicted class and the probability of every class.
+
+    Args:
+        outputs: Logits or log-probabilities, [n, classes], or the second class's logit, [n, 1].
+        classes: Class names. Predictions are integers if all names are integers.
+        name: Name of the column of predictions.
+        index: Index of the returned frame.
+    """
+    import pandas as pd
+
+    if outputs.shape[1] == 1:
+        outputs = np.concatenate([np.zeros_like(outputs), outputs], axis=1)
+    probabilities = np.exp(outputs - outputs.max(axis=1, keepdims=True))
+    probabilities /= probabilities.sum(axis=1, keepdims=True)
+    columns = {
+        f"probability of {class_name}": probabilities[:, k] for k, class_name in enumerate(classes)
+    }
+    are_integers = all(re.fullmatch(r"0|-?[1-9]\d{0,17}", class_name) for class_name in classes)
+    names = np.array(classes, dtype=object).astype(np.int64 if are_integers else object)
+    return pd.DataFrame({name: names[probabilities.argmax(axis=1)], **columns}, index)

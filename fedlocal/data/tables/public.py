@@ -1,27 +1,45 @@
-"""Public knowledge about a table's columns, used instead of statistics of its private rows."""
+"""Public knowledge about a table's columns, used instead of statistics of its private rows.
 
+Read a file of public knowledge about a table's columns.
+
+Such a file is written by hand, or is the `preparation.json` of a run on other data:
+
+    {"columns": {"age": [0, 100], "sex": ["f", "m"]}, "target": {"outcome": ["no", "yes"]}}
+"""
+
+import json
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
+from math import isfinite
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
+from unicodedata import normalize
 
 from fedlocal.data.tables.columns import format_name_list
-from fedlocal.data.tables.inputs import Category, ColumnRule, Range
-from fedlocal.data.tables.notation import Notation
-from fedlocal.data.tables.preparation import Preparation
+from fedlocal.data.tables.fitting import Category, ColumnRule, Number, Range
+from fedlocal.data.tables.missing import Notation
+from fedlocal.data.tables.preparation import Preparation, parse_table_preprocessing
 from fedlocal.data.tables.rows import TableRows
 from fedlocal.data.tables.schema_check import find_schema_warnings
 from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.files.reading import read_text, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 _GLOB_CHARACTER = re.compile(r"[*?[]")
 _NO_TARGET_MESSAGE = 'there is no "target"; add "target": {"outcome": ["no", "yes"]}'
+
+KEYS = ("columns", "target", "about")
+_COLUMN_ADVICE = (
+    'give the smallest and the largest value, [0, 100], or categories, ["f", "m"], or'
+    ' {"mean": 50, "scale": 10}'
+)
+_TARGET_ADVICE = 'give its classes, ["no", "yes"], or for numbers {"low": 0, "high": 100}'
 
 
 @dataclass(frozen=True)
@@ -183,3 +201,232 @@ class PublicKnowledge:
             path.name,
         )
         return self.learnt
+
+
+def read_public_column_metadata(
+    source: str | Path | Mapping[str, Any], task: str = "auto"
+) -> PublicKnowledge:
+    """Read a table's publicly known column ranges, categories and classes from JSON.
+
+    Args:
+        source: A JSON file, or its content.
+        task: "classes" or "numbers" if the user sets the type of the target.
+
+    Raises:
+        FileNotFoundError: No such file.
+        ValueError: Invalid content; the message names the key and the fix.
+    """
+    name = "preparation"
+    content = source
+    if isinstance(source, str) and source.lstrip().startswith("{"):
+        with wrap_parse_errors(Path("dataset.preparation"), "JSON"):
+            content = json.loads(source)
+    elif not isinstance(source, Mapping):
+        path = Path(source).expanduser()
+        name = str(path)
+        text = read_text(path)
+        with wrap_parse_errors(path, "JSON"):
+            content = json.loads(text, object_pairs_hook=_build_unique_key_dict)
+    if not isinstance(content, Mapping) or not content.get("columns"):
+        raise ValueError(f'{name}: needs "columns": {{"age": [0, 100], "sex": ["f", "m"]}}')
+    if "format" in content:
+        return _parse_preprocessing_as_public(name, content)
+    for key in content:
+        if key not in KEYS:
+            raise ValueError(
+                f"{name}: there is no key {key}{did_you_mean(key, KEYS)}; give columns and target"
+            )
+    entries = _normalize_column_section(name, "columns", content["columns"])
+    columns = {
+        key: _parse_column(f"{name}, columns.{key}", key, spec) for key, spec in entries.items()
+    }
+    specs = {key: spec for key, spec in entries.items() if isinstance(spec, Mapping)}
+    units = {key: str(spec["unit"]) for key, spec in specs.items() if "unit" in spec}
+    return PublicKnowledge(
+        name,
+        tuple(column for column in columns.values() if column is not None),
+        _parse_target(name, content["target"], task) if "target" in content else None,
+        tuple(key for key, column in columns.items() if column is None),
+        notation=Notation(units=units),
+    )
+
+
+def _build_unique_key_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Build a dict from JSON pairs; raise ValueError for a duplicate key."""
+    result: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in result:
+            raise ValueError(f"{name} appears twice")
+        result[name] = value
+    return result
+
+
+def _parse_preprocessing_as_public(file_name: str, content: Mapping[str, Any]) -> PublicKnowledge:
+    """Convert the JSON content of a stored, fitted preprocessing to `PublicKnowledge`.
+
+    This lets a run reuse scales, categories and classes that were fitted on other data, instead of
+    computing them from its private rows.
+    """
+    preparation = parse_table_preprocessing(Path(file_name), content)
+    # Reset the diagnostics, which describe the other table's rows.
+    columns = tuple(
+        replace(each, missing=0, merged=False, unique=False) if isinstance(each, Number) else each
+        for each in preparation.columns
+    )
+    return PublicKnowledge(
+        file_name,
+        columns,
+        preparation.target,
+        (),
+        preparation.learnt,
+        preparation.source,
+        preparation.notation,
+        preparation.marked,
+    )
+
+
+def _normalize_column_section(file_name: str, key: str, section: Any) -> dict[str, Any]:
+    """Check that a JSON section maps column names to entries; return it with normalized names.
+
+    Normalization applies Unicode NFC and collapses whitespace. `file_name` and the section's `key`
+    ("columns" or "target") are for the error message.
+    """
+    if not isinstance(section, Mapping):
+        raise ValueError(
+            f'{file_name}: {key} must be {{"NAME": [...]}}, got {json.dumps(section)[:40]}'
+        )
+    return {" ".join(normalize("NFC", str(each)).split()): spec for each, spec in section.items()}
+
+
+def _parse_column(location: str, name: str, spec: Any) -> ColumnRule | None:
+    """Parse a column's JSON entry into its range, scaling or categories; None if it is empty.
+
+    `location` names the file and the key in error messages.
+    """
+    if spec in ([], None):
+        return None
+    if isinstance(spec, Mapping):
+        if "values" not in spec:
+            return _parse_numeric_rule(location, name, spec, _COLUMN_ADVICE)
+        spec = spec["values"]
+    elif _is_finite_number_list(spec) and len(spec) == 2:
+        return _parse_numeric_rule(
+            location, name, {"low": spec[0], "high": spec[1]}, _COLUMN_ADVICE
+        )
+    elif _is_quoted_range(spec):
+        raise ValueError(
+            f"{location}: {json.dumps(spec)} are two texts; a range has no quotes, and two"
+            f' categories are {{"values": {json.dumps(spec)}}}'
+        )
+    values = _parse_categories(location, spec, _COLUMN_ADVICE)
+    known = [value for value in values if value is not None]
+    if not known or (_is_finite_number_list(spec) and len(spec) == 1):
+        raise ValueError(f"{location}: {json.dumps(spec)} is incomplete; {_COLUMN_ADVICE}")
+    # A missing value is the last one.
+    return Category(name, (*known, *([None] if None in values else [])))
+
+
+def _parse_target(file_name: str, section: Any, task: str) -> Target:
+    """Parse the file's `target` entry into classes or a regression scale."""
+    entries = _normalize_column_section(file_name, "target", section)
+    if len(entries) != 1:
+        raise ValueError(
+            f"{file_name}: target must name one column, got {format_name_list(entries) or 'none'}"
+        )
+    ((column, spec),) = entries.items()
+    location = f"{file_name}, target.{column}"
+    if task == "numbers" and _is_finite_number_list(spec) and len(spec) == 2:
+        spec = {"low": spec[0], "high": spec[1]}
+    if isinstance(spec, Mapping) != (task == "numbers") and task != "auto":
+        raise ValueError(
+            f"{location}: {json.dumps(spec)}, but you set task={task}; {_TARGET_ADVICE}"
+        )
+    if isinstance(spec, Mapping):
+        rule = _parse_numeric_rule(location, column, spec, _TARGET_ADVICE)
+        if isinstance(rule, Number):
+            return Target(column, None, rule.mean, rule.scale)
+        return Target(column, None, (rule.low + rule.high) / 2, (rule.high - rule.low) / 2)
+    classes = _parse_categories(location, spec, _TARGET_ADVICE)
+    known = tuple(each for each in classes if each is not None)
+    if len(known) < 2 or len(known) < len(classes):
+        raise ValueError(
+            f"{location}: {json.dumps(spec)} has fewer than two classes; {_TARGET_ADVICE}"
+        )
+    return Target(column, known)
+
+
+def _parse_numeric_rule(
+    location: str, name: str, spec: Mapping[str, Any], advice: str
+) -> Range | Number:
+    """Parse a numeric column's JSON entry into its public bounds or its standardization.
+
+    Args:
+        location: The file and the key, with which error messages begin.
+        name: Name of the column.
+        spec: {low, high} for a `Range`, or {mean, scale} for a `Number`. An optional `fill` is the
+            value that replaces missing cells.
+        advice: The remedy to suggest if the entry has neither form.
+    """
+    keys = {*spec} - {"fill", "unit"}
+    values = [spec[key] for key in spec if key != "unit"]
+    if keys not in ({"low", "high"}, {"mean", "scale"}) or not _is_finite_number_list(values):
+        raise ValueError(f"{location}: cannot read {json.dumps(dict(spec))}; {advice}")
+    if keys == {"mean", "scale"}:
+        if spec["scale"] <= 0:
+            raise ValueError(f"{location}: scale must be above 0, got {spec['scale']}")
+        fill = spec.get("fill", spec["mean"])
+        return Number(name, float(fill), float(spec["mean"]), float(spec["scale"]))
+    low = float(spec["low"])
+    high = float(spec["high"])
+    fill = float(spec.get("fill", (low + high) / 2))
+    if not low < high or not low <= fill <= high:
+        raise ValueError(
+            f"{location}: the smallest value comes first, then a larger one, with fill between"
+            f" them; got {json.dumps(dict(spec))}"
+        )
+    return Range(name, low, high, fill)
+
+
+def _is_finite_number_list(value: Any) -> bool:
+    """Return whether a value is a list or tuple of finite numbers."""
+    return isinstance(value, list | tuple) and all(
+        isinstance(each, int | float) and isfinite(each) for each in value
+    )
+
+
+def _is_quoted_range(value: Any) -> bool:
+    """Return whether a value looks like a numeric range quoted by mistake, such as ["0", "100"].
+
+    The second number must exceed the first by more than 1, since ["0", "1"] are likely categories.
+    """
+    if not isinstance(value, list | tuple) or [*map(type, value)] != [str, str]:
+        return False
+    try:
+        return float(value[1]) - float(value[0]) > 1
+    except ValueError:
+        return False
+
+
+def _parse_categories(location: str, values: Any, advice: str) -> list[str | None]:
+    """Validate a JSON list of categories, and convert them to text; None means a missing value.
+
+    Raises:
+        ValueError: `values` is not a flat list, or has duplicates. The message begins with
+            `location` (file and key), and in the first case suggests `advice`.
+    """
+    is_flat_list = isinstance(values, list | tuple) and all(
+        each is None or isinstance(each, str | int | float) for each in values
+    )
+    if not is_flat_list:
+        raise ValueError(f"{location}: cannot read {json.dumps(values)[:80]}; {advice}")
+    texts = [_normalize_category(each) for each in values]
+    if len({*texts}) < len(texts):
+        raise ValueError(f"{location}: names a value twice, got {json.dumps(values)[:80]}")
+    return texts
+
+
+def _normalize_category(value: str | float | None) -> str | None:
+    """Convert a category to text as a table's cells are converted; 1.0 becomes "1"."""
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)
+    return None if value is None else normalize("NFC", str(value)).strip()

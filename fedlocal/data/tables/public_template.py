@@ -6,7 +6,7 @@ from typing import Any
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.heart_disease import CATEGORY_LEVELS, COLUMNS
-from fedlocal.data.tables.unprepared import RawTableDataset
+from fedlocal.data.tables.source import RawTableDataset
 
 TEMPLATE_INSTRUCTIONS = (
     "Fill in what is publicly known, without looking at the rows: the smallest and the largest"
@@ -18,7 +18,7 @@ TEMPLATE_INSTRUCTIONS = (
 def build_column_metadata_template(dataset: Dataset) -> str:
     """Return a JSON template of a table's column names, for the user to add public ranges.
 
-    It holds nothing from the rows, and `fedlocal.data.tables.public_file` reads it. The result is
+    It holds nothing from the rows, and `fedlocal.data.tables.public` reads it. The result is
     "" for data without columns.
     """
     table = dataset.unprepared

@@ -19,7 +19,6 @@ from fedlocal.data.tables.columns import (
     resolve_column_name,
     resolve_column_selectors,
 )
-from fedlocal.data.tables.differences import list_client_column_warnings
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.identifiers import (
     Grouping,
@@ -27,8 +26,12 @@ from fedlocal.data.tables.identifiers import (
     find_identifier_columns,
     refuse_doubtful_identifiers,
 )
-from fedlocal.data.tables.missing import describe_possible_missing_codes, refuse_words_among_numbers
-from fedlocal.data.tables.notation import Notation, match_column_case
+from fedlocal.data.tables.missing import (
+    Notation,
+    describe_possible_missing_codes,
+    match_column_case,
+    refuse_words_among_numbers,
+)
 from fedlocal.data.tables.sheets import (
     check_required_columns,
     concatenate_sheets,
@@ -37,7 +40,7 @@ from fedlocal.data.tables.sheets import (
     resolve_column_units,
 )
 from fedlocal.data.tables.target import find_target_name
-from fedlocal.data.tables.units import describe_mixed_units
+from fedlocal.data.tables.units import describe_mixed_units, list_client_column_warnings
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
 

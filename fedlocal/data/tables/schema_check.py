@@ -3,18 +3,18 @@
 import numpy as np
 
 from fedlocal.data.tables.columns import Frame, column_to_floats, format_name_list
-from fedlocal.data.tables.differences import (
+from fedlocal.data.tables.files.frames import Sheet
+from fedlocal.data.tables.fitting import Category, Number, Range
+from fedlocal.data.tables.missing import COMMON_CODES, describe_possible_missing_codes
+from fedlocal.data.tables.preparation import TRAINING_DATA_NAME, Preparation
+from fedlocal.data.tables.sheets import add_location_to_cell_errors
+from fedlocal.data.tables.units import (
     MAX_COMPARED_COLUMNS,
     describe_range_gap,
     estimate_p10_p90,
     format_range_warnings,
+    resolve_unit,
 )
-from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.data.tables.inputs import Category, Number, Range
-from fedlocal.data.tables.missing import COMMON_CODES, describe_possible_missing_codes
-from fedlocal.data.tables.preparation import TRAINING_DATA_NAME, Preparation
-from fedlocal.data.tables.sheets import add_location_to_cell_errors
-from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

@@ -1,6 +1,6 @@
 """Refuse runs that the server would plan wrongly because it cannot see a site's data."""
 
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.flower.refusals import Refused
 from fedlocal.methods.simulation import AnySimulation

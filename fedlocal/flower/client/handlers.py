@@ -72,10 +72,9 @@ from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.migrations.deployment import read_earlier_node_states
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.simulation import Simulation, find_lr_schedule_round
-from fedlocal.utils.determinism import use_cudnn_determinism
-from fedlocal.utils.deviations import accept
-from fedlocal.utils.device import describe_device
-from fedlocal.utils.errors import list_causes
+from fedlocal.utils.checks import list_causes
+from fedlocal.utils.machine.device import describe_device, use_cudnn_determinism
+from fedlocal.utils.run_warnings import accept
 from fedlocal.vectors.trees import leaves
 
 _TRANSIENT_ERRORS = MemoryError, OutOfMemoryError, TimeoutError, ConnectionError

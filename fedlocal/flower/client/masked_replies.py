@@ -41,7 +41,7 @@ from fedlocal.flower.secure.summands import (
     build_upload_sum_layout,
     select_tensors_to_sum,
 )
-from fedlocal.rounds.optimizer_reset import resets_optimizer_each_round
+from fedlocal.rounds.client.client import resets_optimizer_each_round
 from fedlocal.rounds.run_state import Upload
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.vectors.trees import Tree

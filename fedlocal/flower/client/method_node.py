@@ -29,11 +29,11 @@ from fedlocal.flower.records import TrainRequest, encode_reply, read_batch_posit
 from fedlocal.flower.refusals import HookFailed, log_and_redact_error
 from fedlocal.methods.clients import ClientRunner
 from fedlocal.methods.errors import MethodError
+from fedlocal.methods.optimizers import RoundSteps
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.rounds.metrics import LOCAL_LOSS
-from fedlocal.runs.results.method_files import list_trainable_param_names
+from fedlocal.runs.results.method_result import list_trainable_param_names
 from fedlocal.utils.arrays import IntArray
 
 

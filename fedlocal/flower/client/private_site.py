@@ -34,9 +34,9 @@ from fedlocal.flower.noise_reports import (
 from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import Declined
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.objective.steps.site_gradients import SiteGradients, StepAllowance
+from fedlocal.objective.steps.private_gradients import SiteGradients, StepAllowance
 from fedlocal.rounds.privacy.accounting import MAX_NOISE, MIN_NOISE
-from fedlocal.rounds.privacy.per_example_checks import check_per_example_gradients
+from fedlocal.rounds.privacy.example import check_per_example_gradients
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime.loop import Loop

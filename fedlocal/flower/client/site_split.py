@@ -15,25 +15,25 @@ from numpy.typing import NDArray
 
 from fedlocal.config.job import Job
 from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
-from fedlocal.data.loaders.nodes.resplit import apply_split_assignment
-from fedlocal.data.loaders.nodes.row_keys import compute_row_fingerprints
+from fedlocal.data.loaders.nodes.on_nodes import local_dataset_cache_scope
 from fedlocal.data.loaders.nodes.row_sides import (
     IMMOVABLE,
     RECORD_DTYPE,
     TEST,
     TRAIN,
     UnknownSides,
+    apply_split_assignment,
     carry_over_train_test_split,
+    compute_row_fingerprints,
     create_split_record,
 )
-from fedlocal.data.loaders.nodes.site_part import local_dataset_cache_scope
 from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.handshake import is_new_site, read_run_token
 from fedlocal.flower.split_status import RECORDED, SPLIT, TOO_FEW, UNPROVEN, UNRECORDED
 from fedlocal.migrations import FORMAT, upgrade
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.cache_folder import find_cache_folder
-from fedlocal.utils.reading import FileRefused, wrap_parse_errors
+from fedlocal.utils.files.reading import FileRefused, wrap_parse_errors
+from fedlocal.utils.files.writing import write_atomically
+from fedlocal.utils.machine.systems import find_cache_folder
 
 
 @dataclass(eq=False)

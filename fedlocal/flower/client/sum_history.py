@@ -18,9 +18,8 @@ from fedlocal.flower.secure.lost_sites import has_full_batch_client
 from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import wrap_parse_errors
-from fedlocal.utils.secret_files import OWNER_ONLY_MODE
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.writing import OWNER_ONLY_MODE, write_atomically
 
 # Folder in the node's folder, with a file for each run and for each roster's weights.
 MASKED_SUMS = "masked-sums"

@@ -24,7 +24,7 @@ from secrets import token_bytes
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from fedlocal.utils.huge_pages import build_huge_pages_env
+from fedlocal.utils.machine.memory import build_huge_pages_env
 
 SOCKET_FILE = "socket"
 KEY_FILE = "key"

@@ -26,7 +26,7 @@ from fedlocal.flower.client.worker import (
     receive_pickle,
     send_pickle,
 )
-from fedlocal.utils.memory import release_freed_memory
+from fedlocal.utils.machine.memory import release_freed_memory
 
 WATCH_SECONDS = 0.5
 

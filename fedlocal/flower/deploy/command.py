@@ -27,10 +27,10 @@ from fedlocal.flower.deploy.machine_settings import (
 from fedlocal.flower.deploy.processes import Program, supervise
 from fedlocal.flower.deploy.submissions import load_submissions
 from fedlocal.flower.isolation import find_free_port
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.folder_lock import lock_folder
+from fedlocal.utils.files.folder_lock import lock_folder
+from fedlocal.utils.machine.systems import is_windows
 from fedlocal.utils.outputs import escape_unencodable_output
-from fedlocal.utils.systems import is_windows
+from fedlocal.utils.text import escape_control_characters
 
 # A SuperLink that exits within this time has failed to start, and is not restarted.
 _STARTING_SECONDS = 30.0

@@ -10,8 +10,8 @@ import sysconfig
 from importlib.metadata import PackageNotFoundError, requires, version
 from pathlib import Path
 
-from fedlocal.utils.reading import read_text
-from fedlocal.utils.version import __version__
+from fedlocal.utils.files.reading import read_text
+from fedlocal.utils.source_code import __version__
 
 CONSTRAINTS = "constraints.txt"
 _PIN = re.compile(r"([\w.-]+)==([\w.!]+)")

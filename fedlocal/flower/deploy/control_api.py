@@ -16,7 +16,7 @@ from flwr.supercore.control import ControlHttpClient
 
 from fedlocal.flower.deploy.superlink_and_supernode import CONNECTION, get_flower_home
 from fedlocal.flower.isolation import build_no_proxy_env
-from fedlocal.utils.reading import read_toml
+from fedlocal.utils.files.reading import read_toml
 
 
 class FlowerRun(NamedTuple):

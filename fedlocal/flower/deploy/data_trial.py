@@ -5,12 +5,12 @@ from traceback import print_exception
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.loaders.nodes.input_summary import format_input_statistics
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.loaders.nodes.local_schema import list_input_column_names
 from fedlocal.data.loaders.nodes.node_dataset import has_float_x_and_scalar_y
 from fedlocal.data.loaders.nodes.site_function import (
     TABLE_REQUIRED_MESSAGE,
+    format_input_statistics,
     load_from_function,
     parse_function_path,
 )

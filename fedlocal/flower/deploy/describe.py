@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, require_file
-from fedlocal.utils.deviations import accept
-from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.files.reading import read_toml
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.reading import read_toml
+from fedlocal.utils.run_warnings import accept
+from fedlocal.utils.text import escape_control_characters
 
 # Options that also apply when descriptions are merged, and those only for a single table.
 COMMON_OPTIONS = ("drop", "positive", "indicators")
@@ -123,7 +123,8 @@ def _compute_or_merge_table_stats(options: argparse.Namespace) -> tuple[str, lis
         The result as JSON text, and lines that summarize it for the user.
     """
     # Only this command needs torch.
-    from fedlocal.data.tables.machines import comparison, description, joining
+    from fedlocal.data.tables.machines import description, joining
+    from fedlocal.data.tables.machines import joining as comparison
 
     files: list[Path] = options.files
     values = {name: getattr(options, name) for name in (*COMMON_OPTIONS, *SINGLE_TABLE_OPTIONS)}

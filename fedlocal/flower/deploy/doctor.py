@@ -24,7 +24,7 @@ from fedlocal.flower.deploy.running_service import (
 )
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.roster import ROSTER, load_roster
-from fedlocal.utils.systems import is_windows
+from fedlocal.utils.machine.systems import is_windows
 
 
 @dataclass(frozen=True)

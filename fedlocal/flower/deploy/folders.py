@@ -28,8 +28,8 @@ from fedlocal.flower.deploy.machine_settings import (
     require_file,
 )
 from fedlocal.flower.roster import NODE_KEY, ROSTER, check_site_names, load_roster
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import read_toml
+from fedlocal.utils.files.reading import read_toml
+from fedlocal.utils.files.writing import write_atomically
 
 CA_CERT = "ca.crt"
 CA_KEY = "ca.key"

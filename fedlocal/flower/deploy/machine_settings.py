@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.flower.roster import ROSTER, Roster, load_private_key, load_roster
-from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.files.reading import read_toml
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.reading import read_toml
+from fedlocal.utils.text import escape_control_characters
 
 SUPERLINK_SETTINGS = "superlink.toml"
 NODE_SETTINGS = "node.toml"

@@ -30,11 +30,10 @@ from fedlocal.flower.deploy.submissions import (
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED
 from fedlocal.migrations import read_stored
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.folder_lock import is_folder_locked, lock_folder
-from fedlocal.utils.run_layout import STOP, SUMMARY
-from fedlocal.utils.secret_files import OWNER_ONLY_MODE
+from fedlocal.utils.files.folder_lock import is_folder_locked, lock_folder
+from fedlocal.utils.files.run_layout import STOP, SUMMARY
+from fedlocal.utils.files.writing import OWNER_ONLY_MODE, write_atomically
+from fedlocal.utils.text import escape_control_characters
 
 # Polling interval for the submissions, and timeout of `flwr run`, in seconds.
 PAUSE_SECONDS = 2.0

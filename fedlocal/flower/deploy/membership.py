@@ -34,8 +34,8 @@ from fedlocal.flower.roster import (
     save_roster,
 )
 from fedlocal.migrations import FORMAT, read_stored
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import read_text, wrap_parse_errors
+from fedlocal.utils.files.reading import read_text, wrap_parse_errors
+from fedlocal.utils.files.writing import write_atomically
 
 REVOKED = "revoked"
 ROSTERS = "rosters"

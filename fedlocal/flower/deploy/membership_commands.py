@@ -16,8 +16,8 @@ from fedlocal.flower.roster import (
     compute_fingerprint,
     load_roster,
 )
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.folder_lock import is_folder_locked
+from fedlocal.utils.files.folder_lock import is_folder_locked
+from fedlocal.utils.text import escape_control_characters
 
 
 def run_join_request_command(options: Namespace) -> int:

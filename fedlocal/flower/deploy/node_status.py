@@ -8,7 +8,7 @@ from typing import Any
 
 from fedlocal.flower.deploy.machine_settings import load_node_settings
 from fedlocal.flower.deploy.running_service import find_supernode, format_restart_advice
-from fedlocal.utils.run_layout import EVENTS, SITE_MODEL
+from fedlocal.utils.files.run_layout import EVENTS, SITE_MODEL
 
 # Lines of the log that are shown.
 MAX_LOG_LINES = 10

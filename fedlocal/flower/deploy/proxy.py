@@ -18,7 +18,7 @@ from importlib.metadata import PackageNotFoundError, version
 from ipaddress import ip_address
 from typing import Any
 
-from fedlocal.utils.version import __version__
+from fedlocal.utils.source_code import __version__
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Scope]]

@@ -28,9 +28,9 @@ from fedlocal.flower.deploy.submissions import (
     save_submission,
 )
 from fedlocal.flower.deploy.submitted_app import store_app
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.folder_lock import is_folder_locked
-from fedlocal.utils.run_layout import STOP
+from fedlocal.utils.files.folder_lock import is_folder_locked
+from fedlocal.utils.files.run_layout import STOP
+from fedlocal.utils.text import escape_control_characters
 
 # Polling interval for a submission, and time limit for a starting SuperLink, in seconds.
 PAUSE_SECONDS = 0.5

@@ -10,7 +10,7 @@ from fedlocal.flower.deploy.status import read_latest_metrics
 from fedlocal.flower.deploy.submissions import Submission
 from fedlocal.flower.roster import MIN_MASKED_SITES, ROSTER, load_roster
 from fedlocal.flower.sites import Site, format_site_names, load_sites
-from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.files.reading import FileRefused
 
 
 class SiteRevoked(ValueError):

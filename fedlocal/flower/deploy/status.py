@@ -15,7 +15,7 @@ from fedlocal.flower.deploy.running_service import find_superlink, format_restar
 from fedlocal.flower.deploy.submissions import Submission, load_submissions
 from fedlocal.flower.sites import load_site_activity, load_sites
 from fedlocal.migrations import read_stored
-from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN
+from fedlocal.utils.files.run_layout import METRICS_CSV, ORIGIN
 
 # Endings of the names of the metrics that the text shows; the JSON has all.
 SHOWN_METRIC_SUFFIXES = (

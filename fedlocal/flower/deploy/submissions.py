@@ -16,10 +16,9 @@ from time import time
 from typing import Literal
 
 from fedlocal.migrations import FORMAT, read_stored
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.reading import FileRefused, wrap_parse_errors
-from fedlocal.utils.secret_files import OWNER_ONLY_MODE
+from fedlocal.utils.files.reading import FileRefused, wrap_parse_errors
+from fedlocal.utils.files.writing import OWNER_ONLY_MODE, write_atomically
+from fedlocal.utils.text import escape_control_characters
 
 SUBMITTED = "submitted"
 SUBMISSION_FILE = "submission.json"

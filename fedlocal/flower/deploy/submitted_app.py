@@ -10,8 +10,8 @@ import tomli_w
 
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP
 from fedlocal.flower.deploy.machine_settings import SUPERLINK_SETTINGS
-from fedlocal.utils.reading import read_toml
-from fedlocal.utils.run_layout import ORIGIN
+from fedlocal.utils.files.reading import read_toml
+from fedlocal.utils.files.run_layout import ORIGIN
 
 PYPROJECT = "pyproject.toml"
 # Keys of the run configuration that the manager sets. They enter every app's hash.

@@ -15,9 +15,9 @@ from fedlocal.flower.deploy.allow.rules import load_site_allowlist
 from fedlocal.flower.deploy.machine_settings import ConfigValue, NodeSettings, format_address
 from fedlocal.flower.deploy.processes import Program
 from fedlocal.flower.isolation import NO_TELEMETRY_ENV, build_no_proxy_env, find_free_port
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.huge_pages import build_huge_pages_env
-from fedlocal.utils.reading import read_toml
+from fedlocal.utils.files.reading import read_toml
+from fedlocal.utils.files.writing import write_atomically
+from fedlocal.utils.machine.memory import build_huge_pages_env
 
 # The connection's name for `flwr run APP NAME`.
 CONNECTION = "fedlocal"

@@ -18,10 +18,9 @@ from typing import Any, NamedTuple
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.refusals import BudgetSpent, Declined
 from fedlocal.migrations import FORMAT, upgrade
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.checksums import digest_json
-from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
-from fedlocal.utils.secret_files import OWNER_ONLY_MODE
+from fedlocal.utils.files.checksums import digest_json
+from fedlocal.utils.files.reading import FileRefused, read_json, wrap_parse_errors
+from fedlocal.utils.files.writing import OWNER_ONLY_MODE, write_atomically
 
 BUDGET_FILE = "budget.json"
 # Holds the number of charged requests, which shows that the record is missing or an older copy.

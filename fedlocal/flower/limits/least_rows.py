@@ -7,7 +7,7 @@ from omegaconf import DictConfig, ListConfig
 from fedlocal.flower.refusals import Declined
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_scoring_settings
 from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.rounds.cohort import count_distinct_loss_examples
+from fedlocal.rounds.cohorts.cohort import count_distinct_loss_examples
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray

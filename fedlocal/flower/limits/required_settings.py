@@ -9,9 +9,8 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.compose import ComposedConfig
-from fedlocal.data.clients.batch_sizes import get_client_batch_size, is_per_client_batch_size
-from fedlocal.data.tables.public import PublicKnowledge
-from fedlocal.data.tables.public_file import read_public_column_metadata
+from fedlocal.data.clients.batches import get_client_batch_size, is_per_client_batch_size
+from fedlocal.data.tables.public import PublicKnowledge, read_public_column_metadata
 from fedlocal.flower.limits.settings import REQUIREMENT, Limits
 from fedlocal.flower.refusals import Declined, log_and_redact_error
 from fedlocal.methods.simulation import AnySimulation

@@ -15,20 +15,18 @@ from fedlocal.flower.secure.only_sums import (
     compute_secure_sum_weights,
 )
 from fedlocal.flower.secure.summands import ROUND_WEIGHTS_ROW, build_upload_sum_layout
+from fedlocal.rounds.cohorts.memory_needs import list_individual_update_readers
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
-from fedlocal.rounds.extensions.availability import AvailabilityFilter
-from fedlocal.rounds.extensions.deadline import get_deadline
-from fedlocal.rounds.extensions.faults import Failures
+from fedlocal.rounds.extensions.availability import AvailabilityFilter, Failures
+from fedlocal.rounds.extensions.deadline import QuorumCutoff, get_deadline
 from fedlocal.rounds.extensions.guard import get_guard
-from fedlocal.rounds.extensions.quorum import QuorumCutoff
-from fedlocal.rounds.memory_needs import list_individual_update_readers
 from fedlocal.rounds.messages.formats import draw_compression_randomness
 from fedlocal.rounds.server import build_received_updates, run_server_round
 from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.slots import Timing
+from fedlocal.slots.capabilities import ReadsClippedSum
 from fedlocal.slots.compress import Identity
-from fedlocal.slots.reads_sums import ReadsClippedSum
 from fedlocal.slots.sampling import UniformSampling
 from fedlocal.vectors.rng import Purpose
 

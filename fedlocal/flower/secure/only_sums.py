@@ -7,11 +7,11 @@ from torch import Tensor
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.secure.summands import ROUND_WEIGHTS_ROW, STRATEGY_WEIGHTS_ROW
-from fedlocal.rounds.messages.summed import SummedMessages
+from fedlocal.rounds.cohorts.memory_needs import list_sum_weights
+from fedlocal.rounds.messages.formats import SummedMessages
 from fedlocal.rounds.round_info import build_round_info
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.sum_readers import list_sum_weights
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.running_sums import RunningSums, drop_proportional_weights
 from fedlocal.vectors.trees import Tree, is_absent, leaves, tree_map

@@ -14,7 +14,7 @@ from fedlocal.flower.roster import (
     save_roster,
 )
 from fedlocal.flower.secure.masks import Masker
-from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.files.writing import write_atomically
 
 
 def load_masker(

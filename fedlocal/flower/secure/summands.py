@@ -12,9 +12,9 @@ from fedlocal.flower.secure.fixed_point import Words, check_range, decode, encod
 from fedlocal.flower.secure.messages import Shapes
 from fedlocal.rounds.run_state import Upload
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.slots.reads_sums import ReadsMeanSquare
+from fedlocal.slots.capabilities import ReadsMeanSquare
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.opt_in import find_method_owner_with_mixin
+from fedlocal.utils.user_code import find_method_owner_with_mixin
 from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import Tree, is_present, leaves, tree_map, unflatten_like
 

@@ -6,7 +6,7 @@ from typing import Any
 from fedlocal.flower.sites import Site
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
-from fedlocal.vectors.shared_rows import unwrap_shared_rows
+from fedlocal.vectors.rows import unwrap_shared_rows
 from fedlocal.vectors.trees import leaves
 
 

@@ -8,7 +8,7 @@ from flwr.app import RecordDict
 from fedlocal.flower.handshake import HandshakeFailure
 from fedlocal.flower.refusals import is_transient_refusal
 from fedlocal.flower.sites import Site
-from fedlocal.utils.version import __version__
+from fedlocal.utils.source_code import __version__
 
 
 @dataclass

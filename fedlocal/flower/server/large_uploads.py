@@ -10,16 +10,16 @@ from pathlib import Path
 import numpy as np
 
 from fedlocal.flower.server.round_requests import PayloadReader
+from fedlocal.rounds.cohorts.client_table import concatenate_on_disk
+from fedlocal.rounds.cohorts.memory_needs import list_individual_update_readers
+from fedlocal.rounds.cohorts.streaming import UploadSums
 from fedlocal.rounds.extensions.base import has_synchronous_rounds
-from fedlocal.rounds.memory_needs import list_individual_update_readers
+from fedlocal.rounds.interfaces import argsort_by_most_steps
 from fedlocal.rounds.messages.formats import draw_compression_randomness
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
-from fedlocal.rounds.runtime_interface import argsort_by_most_steps
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.spill_files import concatenate_on_disk
-from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.memory import LARGEST_BLOCK_BYTES, release_freed_memory
+from fedlocal.utils.machine.memory import LARGEST_BLOCK_BYTES, release_freed_memory
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.running_sums import count_rows_per_block, is_too_large_to_stack
 from fedlocal.vectors.trees import expand, stack, take, tree_map

@@ -13,11 +13,11 @@ from fedlocal.flower.secure.summands import build_gradient_sum_layout, build_upl
 from fedlocal.flower.sites import Site, format_site_names
 from fedlocal.rounds.extensions.base import Outcome
 from fedlocal.rounds.extensions.guard import GuardExtension, describe_bad_updates, has_finite_norms
-from fedlocal.rounds.messages.summed import has_finite_auxiliary_values
-from fedlocal.rounds.region_rows import init_compact_server
+from fedlocal.rounds.messages.formats import has_finite_auxiliary_values
+from fedlocal.rounds.round_setup import init_compact_server
 from fedlocal.rounds.run_state import NO_CLIENTS, RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.slots.correction.mean_drift import MeanDriftState
+from fedlocal.slots.correction.drift import MeanDriftState
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import leaves
 

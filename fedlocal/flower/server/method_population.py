@@ -21,7 +21,7 @@ from fedlocal.flower.server.quorum import request_until_quorum
 from fedlocal.flower.server.remote_population import RemoteSites
 from fedlocal.flower.server.round_requests import RemoteClients, Request, add_expected_data_version
 from fedlocal.flower.server.site_data import DataChanged, list_sites_with_changed_data
-from fedlocal.methods.batch_positions import read_batch_positions
+from fedlocal.methods.optimizers import RoundSteps
 from fedlocal.methods.packing import Packed, unpack_view
 from fedlocal.methods.simulation import (
     MethodPopulation,
@@ -30,7 +30,7 @@ from fedlocal.methods.simulation import (
     SetScores,
     Update,
 )
-from fedlocal.methods.step_schedule import RoundSteps
+from fedlocal.methods.state.protocol_state import read_batch_positions
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.utils.arrays import IntArray
 

@@ -28,9 +28,9 @@ from fedlocal.rounds.evaluations.evaluated_model import (
 )
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.loop import State
 from fedlocal.runs.results.model_privacy import get_dp_guarantee
-from fedlocal.runs.trainer import State
-from fedlocal.utils.run_layout import MODEL
+from fedlocal.utils.files.run_layout import MODEL
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

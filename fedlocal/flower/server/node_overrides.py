@@ -7,7 +7,7 @@ from pathlib import Path
 
 from fedlocal.config.aliases import respell_files_and_overrides
 from fedlocal.config.compose import compose
-from fedlocal.utils.reading import read_json
+from fedlocal.utils.files.reading import read_json
 from fedlocal.utils.spelling import ALIAS_PATTERN
 
 PREPROCESSING_PREFIX = "dataset.preparation="

@@ -33,13 +33,12 @@ from fedlocal.flower.server.site_registry import MAX_POLL_SECONDS, SiteRegistry
 from fedlocal.flower.sites import format_site_names
 from fedlocal.flower.transport import NodesMissing, send_and_stream_replies
 from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.client.trace_status import TraceStatus
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.trace_status import TraceStatus
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.text import escape_control_characters, format_count
 from fedlocal.vectors.running_sums import MAX_STACK_ELEMENTS
 
 log = get_logger(__name__)

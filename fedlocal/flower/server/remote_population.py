@@ -37,18 +37,18 @@ from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import has_default_names
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.client_columns import (
+from fedlocal.rounds.clock.arrivals import has_live_arrivals
+from fedlocal.rounds.evaluations.client_columns import (
     is_optional_score,
     list_client_score_names,
     list_metric_directions,
 )
-from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, plan_evaluation
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.exchanged_bytes import build_exchanged_bytes_summary
+from fedlocal.rounds.interfaces import SitePopulation
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.formats import draw_compression_randomness
-from fedlocal.rounds.population_interface import SitePopulation
+from fedlocal.rounds.metrics import build_exchanged_bytes_summary
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, select_global_models
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import FloatArray, IntArray

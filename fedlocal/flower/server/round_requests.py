@@ -31,7 +31,7 @@ from fedlocal.flower.sites import Site
 from fedlocal.flower.transport import Machine
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.batch_positions import get_consumed_batch_counts
+from fedlocal.rounds.cohorts.cohort import get_consumed_batch_counts
 from fedlocal.rounds.messages.payload import pack_broadcast, pack_model, unpack_model, unpack_upload
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload

@@ -3,15 +3,14 @@
 from collections.abc import Iterator
 
 from fedlocal.rounds.extensions.base import has_synchronous_rounds
-from fedlocal.rounds.extensions.deadline import DeadlineCutoff
-from fedlocal.rounds.extensions.quorum import QuorumCutoff
+from fedlocal.rounds.extensions.deadline import DeadlineCutoff, QuorumCutoff
 from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.messages.traffic import has_neighbors
 from fedlocal.rounds.simulation import Simulation, uses_real_arrival_order
 from fedlocal.slots import Mixing, Timing
 from fedlocal.slots.capabilities import EncodesMessages
+from fedlocal.slots.component import is_shipped_with_fedlocal
 from fedlocal.slots.compress import Identity
-from fedlocal.slots.custom import is_shipped_with_fedlocal
 from fedlocal.slots.mixing.on_graph import EncodedOnGraph
 
 

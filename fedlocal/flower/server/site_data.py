@@ -11,13 +11,14 @@ from omegaconf import DictConfig, open_dict
 from fedlocal.config.build import build
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.machines.agreement import (
+    add_schema_to_summary,
     parse_data_format_json,
+    read_schema,
     warn_of_data_format_differences,
 )
-from fedlocal.data.tables.machines.schema import add_schema_to_summary, read_schema
 from fedlocal.flower.handshake import HandshakeReply
 from fedlocal.flower.node_data import describe_data_change
 from fedlocal.flower.runtime import has_secure_aggregation
@@ -26,9 +27,9 @@ from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.server.split_checks import explain_possible_split_change, has_data_changed
 from fedlocal.flower.sites import Site, format_site_names, has_default_names
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
-from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.privacy.sites import SiteAccount
-from fedlocal.rounds.region_rows import init_compact_server
+from fedlocal.rounds.round_setup import init_compact_server
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves
 

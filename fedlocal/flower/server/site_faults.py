@@ -14,7 +14,7 @@ from fedlocal.flower.refusals import (
 )
 from fedlocal.flower.server.excluded_nodes import ExcludedNode
 from fedlocal.flower.transport import NodesMissing
-from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.text import escape_control_characters
 
 # An error other than a data fault counts as lasting after this many consecutive rounds.
 MAX_FAILED_ROUNDS = 3

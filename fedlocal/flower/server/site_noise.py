@@ -17,8 +17,8 @@ from fedlocal.rounds.privacy.budget import check_privacy_budget, limit_rounds_to
 from fedlocal.rounds.privacy.leakage import warn_of_privacy_costs
 from fedlocal.rounds.privacy.sites import SiteAccount, SiteNoise
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.text import escape_control_characters
 
 log = get_logger(__name__)
 

@@ -45,12 +45,11 @@ from fedlocal.flower.sites import (
     save_sites,
 )
 from fedlocal.flower.transport import Machine, NodesMissing, exchange_messages
-from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.folder_lock import is_folder_locked
-from fedlocal.utils.plurals import format_count
-from fedlocal.utils.run_layout import STOP, SUMMARY
+from fedlocal.utils.files.folder_lock import is_folder_locked
+from fedlocal.utils.files.run_layout import STOP, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.version import __version__
+from fedlocal.utils.source_code import __version__
+from fedlocal.utils.text import escape_control_characters, format_count
 
 log = get_logger(__name__)
 

@@ -24,9 +24,9 @@ from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import wrap_parse_errors
-from fedlocal.utils.run_layout import REQUESTED_STEPS, SUMMARY
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.run_layout import REQUESTED_STEPS, SUMMARY
+from fedlocal.utils.files.writing import write_atomically
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

@@ -14,12 +14,11 @@ from fedlocal.migrations.deployment import find_lost_clients, find_superseded_si
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import is_finished
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
-from fedlocal.runs.checkpoints.identity import update_data_digest
-from fedlocal.runs.method_trainer import create_trainer
+from fedlocal.runs.record.description import update_data_digest
 from fedlocal.runs.record.record import load_record
-from fedlocal.runs.resume import add_remedies
-from fedlocal.runs.superseded_rules import find_superseded_data_rule, find_superseded_rule
-from fedlocal.utils.run_layout import CHECKPOINT
+from fedlocal.runs.resume import add_remedies, find_superseded_data_rule, find_superseded_rule
+from fedlocal.runs.trainers import create_trainer
+from fedlocal.utils.files.run_layout import CHECKPOINT
 
 
 def check_follows_present_rules(

@@ -15,7 +15,7 @@ from fedlocal.flower.app_bundle import write_app
 from fedlocal.flower.engine import EngineError, PlacedEngine, run_app_in_stages
 from fedlocal.flower.process_groups import open_subprocess_group
 from fedlocal.flower.shared.job_folder import JOB_FOLDER_KEY, SHARE_VARIABLES, EngineJob, JobFolder
-from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.text import escape_control_characters
 
 SHARED_SERVER_APP = "fedlocal.flower.shared.server_app:app"
 SHARED_CLIENT_APP = "fedlocal.flower.shared.client_app:app"

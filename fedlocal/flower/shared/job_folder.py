@@ -7,9 +7,8 @@ from pathlib import Path
 
 from flwr.app import Context, RecordDict, UserConfig
 
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.device import MEMORY_SHARE_VARIABLE
-from fedlocal.utils.gpu_assignment import ASSIGNED_GPU
+from fedlocal.utils.files.writing import write_atomically
+from fedlocal.utils.machine.device import ASSIGNED_GPU, MEMORY_SHARE_VARIABLE
 
 # Key of the folder's path in the run config of the shared engine.
 JOB_FOLDER_KEY = "jobs"

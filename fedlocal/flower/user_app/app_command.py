@@ -9,10 +9,10 @@ from keyword import iskeyword
 from pathlib import Path
 from typing import Any
 
-from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.files.reading import read_toml
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.outputs import escape_unencodable_output
-from fedlocal.utils.reading import read_toml
+from fedlocal.utils.text import escape_control_characters
 
 TEMPLATE = Path(__file__).parent / "template"
 # Packages that a new app imports, besides those of Python.

@@ -20,7 +20,7 @@ from fedlocal.slots import Guarantee, View
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.strategy import Strategy
 from fedlocal.user_loop.requirements import needs_guarantee
-from fedlocal.user_loop.step_hook import (
+from fedlocal.user_loop.steps import (
     StepHook,
     advance_momentum,
     get_dense_gradient,

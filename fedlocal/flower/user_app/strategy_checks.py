@@ -8,13 +8,13 @@ from torch import Tensor
 from torch.optim.optimizer import Optimizer
 
 from fedlocal.slots import Guarantee
+from fedlocal.slots.component import find_custom_components
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.compress.shifted import Shifted
-from fedlocal.slots.correction.example_weights import is_example_weighted
-from fedlocal.slots.custom import find_custom_components
+from fedlocal.slots.correction.chain import is_example_weighted
 from fedlocal.slots.inner.base import SGD
 from fedlocal.slots.mixing.base import Mixing
-from fedlocal.slots.mixing.per_client_controls import has_per_client_control
+from fedlocal.slots.mixing.on_graph import has_per_client_control
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.strategy import Strategy
 from fedlocal.user_loop.requirements import (

@@ -13,18 +13,21 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.access_log import StorageAccessLog, find_storage
-from fedlocal.objective.checks.dry_run import IN_PLACE_ADVICE, TRIAL_SEED, copy_model_sharing_frozen
+from fedlocal.objective.checks.dry_run import (
+    IN_PLACE_ADVICE,
+    TRIAL_SEED,
+    copy_model_sharing_frozen,
+    suppress_errors_except_oom,
+)
 from fedlocal.objective.checks.tolerances import record_numeric_precision
-from fedlocal.objective.checks.trial_memory import suppress_errors_except_oom
+from fedlocal.objective.checks.write_trial import StorageAccessLog, find_storage
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.network.forward import assemble_model_batch, call_model
 from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.objective.objective import Objective
-from fedlocal.objective.precision import use_full_precision
-from fedlocal.objective.widening import call_in_at_least_float32
+from fedlocal.objective.precision import call_in_at_least_float32, use_full_precision
+from fedlocal.vectors.rng import draw_probe_noise
 from fedlocal.vectors.trees import Tree, is_present, load_flat_vector, tree_map
-from fedlocal.vectors.trial_noise import draw_probe_noise
 
 # Standard deviations of the parameter noise, tried in turn, since large noise may overflow.
 PERTURBATIONS = (0.1, 0.01, 0.001)

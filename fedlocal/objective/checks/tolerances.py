@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedlocal.objective.checks.trial_memory import suppress_errors_except_oom
+from fedlocal.objective.checks.dry_run import suppress_errors_except_oom
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.utils.torch_private import LightweightDispatchMode, is_view_operation
 

@@ -1,39 +1,59 @@
 """Find the buffers, parameters and Python attributes to which a model writes in training.
 
 A write counts even if it changes no value in the trial, unless it only repeats a constant.
+
+Find the parameters that a model passes directly to kernels that need aligned memory.
+
+Parameters are views at any offset of a flat vector. Most kernels accept that, so only these few
+parameters are copied in each call.
 """
 
+import inspect
+import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from itertools import chain
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from fedlocal.data.lazy.structures import iterate_leaf_values
-from fedlocal.objective.checks.access_log import (
-    StorageAccessLog,
-    TensorValueReadDetector,
-    find_storage,
+from fedlocal.objective.checks.dry_run import (
+    TRIAL_SEED,
+    DryRun,
+    copy_model_sharing_frozen,
+    raise_if_out_of_memory,
+    suppress_errors_except_oom,
 )
-from fedlocal.objective.checks.dry_run import TRIAL_SEED, DryRun, copy_model_sharing_frozen
-from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory
+from fedlocal.objective.checks.tolerances import list_tensors
 from fedlocal.objective.layout import is_buffer_resized
 from fedlocal.objective.network.attributes import (
     exclude_torchmetrics_paths,
+    is_known_library_code,
     list_changed_attributes,
     snapshot_python_attributes,
 )
 from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
 from fedlocal.objective.network.forward import call_model
 from fedlocal.objective.network.writes import Writes, are_identical, strip_subscripts
+from fedlocal.objective.precision import call_in_at_least_float32
 from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
-from fedlocal.objective.widening import call_in_at_least_float32
+from fedlocal.utils.torch_private import LightweightDispatchMode, is_mutating_operation
 
 # Limits for a model that writes conditionally: extra calls, and extra calls times parameters.
 _MAX_EXTRA_CALLS = 128
 _MAX_EXTRA_WORK = 1 << 26
+
+# Functions that pass the values of a tensor to Python.
+_CONVERSIONS = {
+    "__array__", "__bool__", "__contains__", "__float__", "__index__", "__int__", "allclose",
+    "argwhere", "equal", "is_nonzero", "item", "nonzero", "numpy", "tolist", "unique",
+}  # fmt: skip
+
+_ALIGNED_KERNELS = re.compile("(flash|efficient|cudnn)_attention|grouped_mm|view_as_complex")
 
 
 def find_model_state_writes(dry_run: DryRun, changed_buffers: Collection[str]) -> Writes:
@@ -293,3 +313,121 @@ def _list_non_tensor_changes(before: dict[str, Any], after: dict[str, Any]) -> l
     return [
         path for path in list_changed_attributes(before, after) if not torch.is_tensor(after[path])
     ]
+
+
+def find_storage(tensor: Tensor) -> Any:
+    """Return a tensor's underlying storage, which it shares with its views and its `.data`.
+
+    Sparse tensors have no single storage, and all give the same placeholder.
+    """
+    # All sparse tensors count as one.
+    return tensor.untyped_storage() if tensor.layout == torch.strided else Tensor
+
+
+class StorageAccessLog(LightweightDispatchMode):
+    """Dispatch mode that records the tensor storages that torch operations read and write.
+
+    Attributes:
+        read: Storages of all arguments.
+        written: Storages that were changed in place.
+        varying: Storages whose values are random, or computed from the tensors that were passed to
+            the constructor.
+    """
+
+    def __init__(self, varying: Iterable[Tensor]) -> None:
+        super().__init__()
+        self.read = WeakSet[Any]()
+        self.written = WeakSet[Any]()
+        self.varying = WeakSet(map(find_storage, varying))
+
+    def __torch_dispatch__(
+        self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        """Call the operation, and log its tensors."""
+        kwargs = kwargs or {}
+        name = operation.__name__.partition(".")[0]
+        reads_shape_only = name.startswith("new_") or name.endswith("_like")
+        read = [] if reads_shape_only else list_storages([*args, *kwargs.values()])
+        result = operation(*args, **kwargs)
+        written = list_storages(_find_written_arguments(operation, args, kwargs))
+        self.read.update(read)
+        self.written.update(written)
+        is_random = torch.Tag.nondeterministic_seeded in operation.tags
+        if is_random or any(one in self.varying for one in read):
+            self.varying.update(written + list_storages(result))
+        return result
+
+
+class TensorValueReadDetector(TorchFunctionMode):
+    """Detects whether user code reads tensor values in Python, and so may branch on them.
+
+    Attributes:
+        has_read_values: Whether user code has called a conversion such as `item()` or `bool()`.
+    """
+
+    has_read_values = False
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        if getattr(func, "__name__", "") in _CONVERSIONS:
+            frame: Any = inspect.currentframe()
+            dispatchers = ("__torch_function__", "handle_torch_function", func.__name__)
+            while frame.f_code.co_name in dispatchers:
+                frame = frame.f_back
+            self.has_read_values |= not is_known_library_code(frame.f_globals.get("__name__", ""))
+        return func(*args, **(kwargs or {}))
+
+
+def is_batch_norm_update(operation: Any, args: Any) -> bool:
+    """Return whether a dispatched torch operation updates BatchNorm's running statistics."""
+    is_forward = operation.__name__.endswith("_batch_norm.default")
+    # The arguments are the running mean, `training` and the momentum.
+    return is_forward and args[3] is not None and args[5] and args[6] != 0
+
+
+def _find_written_arguments(operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    """Return the tensor or tensors that a torch operation modifies in place; None if none."""
+    if is_batch_norm_update(operation, args):
+        return args[3:5]
+    is_in_place = "_." in operation.__name__ and is_mutating_operation(operation)
+    if is_in_place and torch.Tag.inplace_view not in operation.tags:
+        return args[0]
+    return kwargs.get("out")
+
+
+def list_storages(value: Any) -> list[Any]:
+    """Return the storages of a tensor, or of the tensors in nested lists."""
+    return [*map(find_storage, list_tensors(value))]
+
+
+class _AlignedKernelInputLog(LightweightDispatchMode):
+    """Dispatch mode that records the storages passed to kernels that need aligned memory."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.read = WeakSet[Any]()
+
+    def __torch_dispatch__(
+        self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if _ALIGNED_KERNELS.search(operation.__name__):
+            self.read.update(list_storages([*args, *kwargs.values()]))
+        return operation(*args, **kwargs)
+
+
+def find_parameters_to_align(dry_run: DryRun) -> set[str]:
+    """Return the names of trained parameters that need aligned memory in train or eval mode.
+
+    Parameters are views at arbitrary offsets of a flat vector, which kernels such as flash
+    attention do not accept. A copy of the model runs on the batch in `dry_run` to see which
+    parameters are passed directly to such kernels.
+    """
+    model = copy_model_sharing_frozen(dry_run.model)
+    kernels = _AlignedKernelInputLog()
+    with suppress_errors_except_oom(), kernels:
+        replace(dry_run, model=model).run_model_and_loss()
+        replace(dry_run, model=model.eval()).run_model_and_loss(needs_gradients=False)
+    named = model.named_parameters()
+    return {name for name, one in named if one.requires_grad and find_storage(one) in kernels.read}

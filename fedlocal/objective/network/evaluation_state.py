@@ -20,11 +20,11 @@ from fedlocal.objective.network.frozen import (
     FrozenParameterGuard,
     copy_sharing_frozen,
     find_shareable_frozen_parameters,
+    make_quantized_memo,
 )
-from fedlocal.objective.network.quantized import make_quantized_memo
 from fedlocal.utils.torch_private import has_forward_hook
+from fedlocal.vectors.rng import draw_probe_noise
 from fedlocal.vectors.trees import ParamSpec, leaves, tree_map
-from fedlocal.vectors.trial_noise import draw_probe_noise
 
 if TYPE_CHECKING:
     from fedlocal.objective.objective import Objective

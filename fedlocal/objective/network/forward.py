@@ -8,9 +8,9 @@ from typing import Any
 from torch import Tensor, nn
 
 from fedlocal.data.lazy.collated import LAST_READ_EXAMPLE, CollatedInputs
-from fedlocal.objective.widening import MIXED_RESULTS_MESSAGE, is_precomputed_loss
-from fedlocal.utils.errors import HookError
-from fedlocal.vectors.global_rng import use_torch_seed_for_other_rngs
+from fedlocal.objective.precision import MIXED_RESULTS_MESSAGE, is_precomputed_loss
+from fedlocal.utils.checks import HookError
+from fedlocal.vectors.rng import use_torch_seed_for_other_rngs
 
 FORWARD_ADVICE = (
     "give a function f(model, batch) that returns (output, target) or the loss, as"

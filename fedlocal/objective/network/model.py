@@ -1,4 +1,9 @@
-"""Copy a user's model to the device, and select its frozen and personalized parameters."""
+"""Copy a user's model to the device, and select its frozen and personalized parameters.
+
+Unwrap modules that `torch.compile` has wrapped.
+
+The compiler fails on the tensors of many clients, or takes minutes; a run compiles whole steps.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from copy import deepcopy
@@ -15,25 +20,25 @@ from fedlocal.objective.layout import match_parameter_names
 from fedlocal.objective.network.frozen import (
     count_frozen_bytes,
     find_shareable_frozen_parameters,
+    initialize_quantized_layers,
+    is_quantized,
+    make_quantized_memo,
     make_weight_sharing_memo,
     split_into_blocks,
 )
 from fedlocal.objective.network.hub_kernels import disable_hub_kernels
-from fedlocal.objective.network.quantized import (
-    initialize_quantized_layers,
-    is_quantized,
-    make_quantized_memo,
-)
-from fedlocal.objective.network.uncompiled import is_compiled, unwrap_compiled
 from fedlocal.objective.network.upcasting import UpcastingForward, list_upcast_parameters
 from fedlocal.objective.precision import DTYPES
-from fedlocal.utils.device import has_float64
+from fedlocal.utils.machine.device import has_float64
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.torch_private import has_forward_hook, has_gradient_hook
 from fedlocal.vectors.trees import ParamSpec
 
 # Bytes of frozen parameters up to which a run has its own copy, which the caller cannot change.
 _MAX_COPIED_BYTES = 16 << 20
+
+# Attribute of a compiled module that holds the original module; the prefix of its tensor names.
+ORIGINAL_MODULE_ATTRIBUTE = "_orig_mod"
 
 
 def check_model(model: Any) -> None:
@@ -324,3 +329,48 @@ def _describe_untrainable_model(model: nn.Module) -> str:
         f"all parameters of the model are frozen ({frozen}, ...) and nothing would be trained;"
         " leave some out of frozen=, or set requires_grad_(True)"
     )
+
+
+class Uncompiled(nn.Module):
+    """Replacement for a `torch.compile` wrapper that runs the wrapped module eagerly.
+
+    It keeps the prefix `_orig_mod` in parameter names, and forwards attribute access to the wrapped
+    module.
+    """
+
+    def __init__(self, inside: nn.Module) -> None:
+        super().__init__()
+        self.add_module(ORIGINAL_MODULE_ATTRIBUTE, inside)
+        self.training = inside.training
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the module inside."""
+        return getattr(self, ORIGINAL_MODULE_ATTRIBUTE)(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == ORIGINAL_MODULE_ATTRIBUTE or name.startswith("__"):
+            return super().__getattr__(name)
+        return getattr(super().__getattr__(ORIGINAL_MODULE_ATTRIBUTE), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == ORIGINAL_MODULE_ATTRIBUTE or name in vars(self):
+            super().__setattr__(name, value)
+        else:
+            setattr(getattr(self, ORIGINAL_MODULE_ATTRIBUTE), name, value)
+
+
+def unwrap_compiled(model: nn.Module) -> nn.Module:
+    """Remove `torch.compile` from a model and its submodules, which are replaced in place."""
+    # Not `named_children`, which yields a module only once if it is registered twice.
+    for name, child in [*model.named_modules(remove_duplicate=False)]:
+        if name and "." not in name and (plain := unwrap_compiled(child)) is not child:
+            model.add_module(name, plain)
+    return Uncompiled(getattr(model, ORIGINAL_MODULE_ATTRIBUTE)) if is_compiled(model) else model
+
+
+def is_compiled(module: nn.Module) -> bool:
+    """Return whether a module is the wrapper that `torch.compile` returns.
+
+    The class is recognized by its name, because importing it takes seconds.
+    """
+    return type(module).__name__ == "OptimizedModule" and hasattr(module, ORIGINAL_MODULE_ATTRIBUTE)

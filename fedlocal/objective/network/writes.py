@@ -20,7 +20,7 @@ from fedlocal.objective.network.frozen import (
     find_shareable_frozen_parameters,
     get_sparse_indices_and_values,
 )
-from fedlocal.utils.deviations import refuse_deviation
+from fedlocal.utils.run_warnings import refuse_deviation
 
 # Bytes of frozen parameters up to which a watched gradient compares all of them.
 _WATCHED_BYTES = 16 << 20

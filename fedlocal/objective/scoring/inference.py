@@ -8,25 +8,24 @@ from torch import Tensor
 
 from fedlocal.objective.accuracy import get_ignore_index
 from fedlocal.objective.metrics import Evaluated
-from fedlocal.objective.scoring.binary import infer_binary_scoring, infer_loss_input_kind
-from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.evidence import (
     ScoringEvidence,
+    find_candidate_class_axes,
     has_integer_values,
+    has_one_output_per_target,
     is_in_unit_range,
 )
-from fedlocal.objective.scoring.multiclass import (
+from fedlocal.objective.scoring.settings import Decision, Scoring
+from fedlocal.objective.scoring.tasks import (
+    disable_scoring_for_soft_labels,
     has_targets_summing_to_one,
+    infer_binary_scoring,
     infer_class_index_scoring,
+    infer_loss_input_kind,
     infer_one_hot_scoring,
+    infer_regression_scoring,
     is_softmax_loss,
 )
-from fedlocal.objective.scoring.regression import (
-    disable_scoring_for_soft_labels,
-    infer_regression_scoring,
-)
-from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.objective.scoring.shapes import find_candidate_class_axes, has_one_output_per_target
 
 
 def prepare_outputs_for_metrics(

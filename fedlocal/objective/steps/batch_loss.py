@@ -27,8 +27,9 @@ from fedlocal.objective.network.writes import (
     guard_attributes,
     guard_constant_tensors,
 )
-from fedlocal.objective.precision import Precision
-from fedlocal.objective.randomness.random_source import make_seeded_random_context
+from fedlocal.objective.precision import Precision, call_in_at_least_float32
+from fedlocal.objective.randomness.keyed_random import make_seeded_random_context
+from fedlocal.objective.steps.batch_reader import Trimming
 from fedlocal.objective.steps.differentiation import (
     Point,
     add_l2_gradient,
@@ -38,8 +39,6 @@ from fedlocal.objective.steps.differentiation import (
     is_tracing_placeholder,
 )
 from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
-from fedlocal.objective.steps.trimming import Trimming
-from fedlocal.objective.widening import call_in_at_least_float32
 from fedlocal.utils.torch_private import is_in_func_transform
 from fedlocal.vectors.trees import Tree, is_absent, is_present, leaves, tree_map
 

@@ -1,28 +1,45 @@
-"""Read the examples of a batch: normalized, trimmed and augmented, whole or in micro-batches."""
+"""Read the examples of a batch: normalized, trimmed and augmented, whole or in micro-batches.
 
-from collections.abc import Callable
+Trimming of padded token sequences: a batch is computed only up to its last target.
+
+`trimming_check.py` decides whether model and loss allow it. In eager mode, the objective
+reads the length from a batch's targets. Under vmap and in traces it cannot read values, so the
+batch carries the length as the shape of `Batch.draws`; see `attach_trim_length`.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial, reduce
-from typing import cast
+from typing import Any, cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn import functional as F
 
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import StreamedInputs, materialize_if_streamed
 from fedlocal.data.pixels import Scale
 from fedlocal.data.windows.lazy_windows import LazyWindows
+from fedlocal.objective.accuracy import get_ignore_index
 from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets, NoAugment
-from fedlocal.objective.gradients import Batch
-from fedlocal.objective.steps.accumulation import (
+from fedlocal.objective.class_criteria import NLL, TORCH_IGNORE_INDEX, Classes, CrossEntropy
+from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradient
+from fedlocal.objective.losses import cross_entropy
+from fedlocal.objective.steps.differentiation import is_torch_func_wrapped
+from fedlocal.objective.steps.micro_batches import (
     MicroBatchSource,
     exceeds_token_read_limit,
     iterate_sequence_index_blocks,
     needs_micro_batches,
 )
-from fedlocal.objective.steps.target_weights import compute_target_weights
-from fedlocal.objective.steps.trimming import Trimming
-from fedlocal.vectors.trees import Tree, is_absent
+from fedlocal.utils.torch_private import has_forward_hook, is_fake_tensor
+from fedlocal.vectors.trees import Tree, is_absent, is_present
+
+# Number of examples whose targets are scanned at once.
+_BLOCK = 1024
+
+_CROSS_ENTROPY_FUNCTIONS = (cross_entropy, F.cross_entropy, F.nll_loss)
+_CROSS_ENTROPY_CLASSES = (CrossEntropy, NLL, nn.CrossEntropyLoss, nn.NLLLoss)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -163,3 +180,216 @@ def augment_batch(
         inputs, planes, random_parameters, dense_targets
     )
     return inputs, planes.reshape(targets.shape)
+
+
+@dataclass(frozen=True)
+class Trimming:
+    """The lengths to which batches of padded token sequences may be shortened.
+
+    Cutting off the padding after a batch's last target saves computation and does not change the
+    loss.
+
+    Attributes:
+        lengths: The allowed lengths in ascending order. All are primes, so that the generator of
+            dropout masks can recognize the sequence axis by its size.
+        context: Length of an untrimmed sequence, which is larger than all `lengths`.
+        ignored: The target value that marks padding, which the loss ignores.
+
+    >>> trimming, targets = Trimming((2, 5), 6, -100), torch.full((3, 6), -100)
+    >>> targets[0, 1] = targets[1, 2] = 7
+    >>> trimming.find_length(targets[:1]), trimming.find_length(targets)
+    (2, 5)
+    """
+
+    lengths: tuple[int, ...]
+    context: int
+    ignored: int
+
+    def find_length(self, targets: Tensor) -> int:
+        """Return the shortest length that keeps all non-ignored targets [..., context]."""
+        return self._get_bucket_length(int(self._find_buckets(targets).max()))
+
+    def find_dataset_length(self, targets: Tensor) -> int:
+        """Return the shortest length that keeps all targets of a dataset, scanned in blocks.
+
+        The scan ends at the first block that cannot be trimmed.
+        """
+        longest = self.lengths[0]
+        for first in range(0, len(targets), _BLOCK):
+            longest = max(longest, self.find_length(targets[first : first + _BLOCK]))
+            if longest == self.context:
+                break
+        return longest
+
+    def choose_batch_length(self, batch: Batch, targets: Tensor, sizes: Sequence[int] = ()) -> int:
+        """Return the length at which a batch is computed.
+
+        Args:
+            batch: The batch, which may carry its length.
+            targets: Its untrimmed targets, [B, context].
+            sizes: Batch sizes for which the model draws random numbers. A length that divides one
+                is skipped, because `TrimmedStream` would take the batch axis for positions.
+        """
+        if is_present(batch.draws):
+            least = batch.draws.shape[-1]
+        elif is_torch_func_wrapped(targets) or is_fake_tensor(targets):
+            return self.context
+        else:
+            least = self.find_length(targets)
+        usable = (each for each in self.lengths if all(size % each for size in sizes))
+        return next((each for each in usable if each >= least), self.context)
+
+    def group_by_length(self, targets: Tensor) -> Iterator[tuple[Tensor, int]]:
+        """Yield the rows of targets [n, context] in each bucket, with the bucket's length."""
+        buckets = torch.cat([self._find_buckets(block) for block in targets.split(_BLOCK)])
+        for bucket in buckets.unique().tolist():
+            yield (buckets == bucket).nonzero()[:, 0], self._get_bucket_length(bucket)
+
+    def _find_buckets(self, targets: Tensor) -> Tensor:
+        """Return the index of the shortest bucket that keeps each sequence's targets, [...]."""
+        counted = targets != self.ignored
+        return torch.stack([counted[..., each:].any(-1) for each in self.lengths]).sum(0)
+
+    def _get_bucket_length(self, bucket: int) -> int:
+        """Return a bucket's length; the index after the last bucket gives the untrimmed length."""
+        return (*self.lengths, self.context)[bucket]
+
+
+def attach_trim_length(batch: Batch, length: int) -> Batch:
+    """Return a copy of a batch that tells the gradient function to trim sequences to `length`.
+
+    Tensor values cannot be read under vmap or while tracing, so the length is passed as a shape:
+    `batch.draws` is set to the kept positions, [..., B, length]. That field normally holds
+    augmentation parameters, which trimmed runs do not have. Each length gets its own trace.
+    """
+    positions = torch.arange(length, device=batch.indices.device)
+    return batch._replace(draws=positions.expand(*batch.indices.shape, length))
+
+
+# torch.vmap names a function by its repr, which would format the targets at every call.
+@dataclass(frozen=True, eq=False, repr=False)
+class TrimmedGradient:
+    """Wrapper of a gradient function that cuts trailing padding from token sequences.
+
+    A batch that does not specify its length is trimmed to `longest`. This fixed default makes a
+    runtime's execution plan independent of the batches that it happens to measure, which differ
+    after a resume.
+
+    Attributes:
+        function: `Objective.step` or `Objective.gradient`.
+        trimming: The allowed lengths, and the target value that marks padding.
+        targets: The targets of all training examples, [n, sequence length].
+        longest: The shortest allowed length that fits every training example.
+    """
+
+    function: Callable[[Tensor, LocalParts, Batch], StepGradient]
+    trimming: Trimming
+    targets: Tensor
+    longest: int
+
+    def __call__(self, x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
+        """Compute the gradient at the batch's encoded length, or else at the fixed length."""
+        sized = attach_trim_length(batch, self.longest) if is_absent(batch.draws) else batch
+        return self.function(x, parts, sized)
+
+    def find_length(self, indices: Tensor) -> int:
+        """Return the shortest length that keeps the targets of these examples."""
+        return self.trimming.find_length(self.targets[indices])
+
+
+def add_fixed_length_trimming(
+    gradients: Gradients, trimming: Trimming | None, targets: Tensor
+) -> Gradients:
+    """Wrap gradient functions so that they trim padded sequences to a precomputed length.
+
+    Under vmap and while tracing, the length cannot be read from a batch's targets. The wrappers
+    default to the shortest allowed length that fits `targets`, the targets of the whole dataset. If
+    `trimming` is None, `gradients` is returned unchanged.
+    """
+    if trimming is None:
+        return gradients
+    longest = trimming.find_dataset_length(targets)
+    step, plain = (
+        TrimmedGradient(function, trimming, targets, longest)
+        for function in (gradients.step, gradients.plain)
+    )
+    return gradients._replace(step=step, plain=plain)
+
+
+def remove_fixed_length_trimming(gradients: Gradients) -> Gradients:
+    """Remove the wrappers that make gradient functions trim sequences to a fixed length.
+
+    In eager mode, the unwrapped functions trim each batch as far as its own padding allows.
+    """
+    step, plain = (
+        function.function if isinstance(function, TrimmedGradient) else function
+        for function in (gradients.step, gradients.plain)
+    )
+    return gradients._replace(step=step, plain=plain)
+
+
+def is_standard_cross_entropy(loss: Any) -> bool:
+    """Return whether a loss is a standard cross-entropy, whose weighting of targets is known."""
+    if type(loss) in _CROSS_ENTROPY_CLASSES:
+        return not has_forward_hook(loss)
+    return any(loss is function for function in _CROSS_ENTROPY_FUNCTIONS)
+
+
+def is_mean_over_tokens(loss: Any, targets: Tensor) -> bool:
+    """Return whether a loss is an unweighted mean cross-entropy over several labels per example.
+
+    This is the usual case for a language model, whose `targets` are token ids [B, T].
+    """
+    if targets.dim() < 2 or targets.is_floating_point():
+        return False
+    if type(loss) not in _CROSS_ENTROPY_CLASSES:
+        return any(loss is function for function in _CROSS_ENTROPY_FUNCTIONS)
+    return not [*loss.buffers()] and getattr(loss, "reduction", "mean") == "mean"
+
+
+def find_padding_target(loss: Any, targets: Tensor) -> int | None:
+    """Return the target value that marks padding tokens: the `ignore_index` of the loss.
+
+    The result is None unless the loss is a standard unweighted cross-entropy over token targets
+    that is known to skip this value.
+
+    >>> targets = torch.zeros(2, 8, dtype=torch.int64)
+    >>> find_padding_target(nn.CrossEntropyLoss(), targets)
+    -100
+    >>> find_padding_target(cross_entropy, targets) is None
+    True
+    """
+    if not is_mean_over_tokens(loss, targets) or loss is cross_entropy:
+        return None
+    if not isinstance(loss, nn.Module):
+        return TORCH_IGNORE_INDEX
+    # Balanced class weights are not in a buffer yet.
+    weighted = isinstance(loss, Classes) and getattr(loss, "class_weights", None) is not None
+    return None if weighted or has_forward_hook(loss) else get_ignore_index(loss)
+
+
+def compute_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tensor:
+    """Return each target's weight in the loss: 0 if it is ignored, else its class weight or 1.
+
+    A loss without an `ignore_index` is assumed to ignore -100, as torch's losses do.
+
+    >>> loss = nn.CrossEntropyLoss(torch.tensor([1.0, 3.0]))
+    >>> compute_target_weights(loss, torch.tensor([1, -100, 0]))
+    tensor([3., 0., 1.])
+    """
+    if targets.is_floating_point() or targets.dtype == torch.bool:
+        return torch.ones_like(targets, dtype=torch.bool)
+    if isinstance(loss, Classes) and (weights := loss.weight_of(targets)) is not None:
+        return weights * (targets.long() != TORCH_IGNORE_INDEX)
+    ignored = get_ignore_index(loss)
+    class_weights = _get_class_weights(loss)
+    is_counted = targets.long() != (TORCH_IGNORE_INDEX if ignored is None else ignored)
+    return is_counted if class_weights is None else class_weights[targets * is_counted] * is_counted
+
+
+def _get_class_weights(loss: Callable[..., Tensor]) -> Tensor | None:
+    """Return the class weights [C] of a torch cross-entropy or NLL loss; None if it has none."""
+    if isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss):
+        return loss.weight
+    is_torchs = getattr(loss, "func", None) in (F.cross_entropy, F.nll_loss)
+    return getattr(loss, "keywords", {}).get("weight") if is_torchs else None

@@ -1,29 +1,44 @@
-"""Gradient accumulation for a batch of any structure, for a `Strategy` or a `Method`.
+"""Gradient accumulation: compute a batch's gradient from micro-batches, whatever its structure.
 
 A batch is split after its collation, so that padding and random masks are those of the whole batch.
 Each micro-batch is weighted by the number by which its loss has divided.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import is_dataclass
 from functools import partial
 from math import isclose
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
+from torch.overrides import TorchFunctionMode
+from torch.utils.weak import WeakIdKeyDictionary
 
 from fedlocal.data.lazy.structures import is_array, map_dataclass_fields, map_nested_values
-from fedlocal.objective.steps.accumulation import split_evenly
-from fedlocal.objective.steps.loss_means import LossDivisorTracker, MeanTerm
-from fedlocal.utils.errors import HookError
+from fedlocal.objective.gradients import Batch, StepGradient
+from fedlocal.objective.precision import widen_to_float32
+from fedlocal.objective.randomness.random_ops import KeyedStream
+from fedlocal.utils.checks import HookError
 from fedlocal.utils.run_warnings import get_logger, log_warning_once
+from fedlocal.utils.user_code import read_signature
+from fedlocal.vectors.trees import Tree, is_absent, leaves, take, tree_map, unflatten_like
 
 log = get_logger(__name__)
 
 ACCUMULATE_ADVICE = "; remove accumulate, and lower batch_size to save memory"
 # Python scalars: a list of them is split like a tensor, and a single one is passed on unchanged.
 _SCALAR_TYPES = str | bytes | int | float | None
+
+_DIVISIONS = ("div", "div_", "divide", "true_divide", "__truediv__", "__itruediv__")
+# Functions that keep a divisor from being 0, and conversions of their results.
+_GUARDS = ("clamp", "clamp_min", "clip", "max", "maximum", "where", "float", "to")
+
+# With gradient accumulation, a batch of more tokens than this is read one micro-batch at a time.
+_TOKENS_AT_ONCE = 1 << 20
+# A batch of up to this many times `micro_batch` examples is not split into micro-batches.
+_MAX_UNSPLIT_FACTOR = 16
 
 
 def backward_in_micro_batches(
@@ -178,3 +193,226 @@ def _has_compatible_divisors(term: Sequence[MeanTerm], first_term: Sequence[Mean
         for mean, other in zip(term, first_term, strict=True)
     )
     return is_proportional or all(mean == term[0] for mean in term)
+
+
+class MeanTerm(NamedTuple):
+    """One averaged term of a loss, with the number by which its sum was divided.
+
+    Gradient accumulation weights each micro-batch by this divisor.
+
+    Attributes:
+        value: The mean, a scalar tensor.
+        divisor: The total weight of the targets that it averages.
+    """
+
+    value: Tensor
+    divisor: float
+
+
+class LossDivisorTracker(TorchFunctionMode):
+    """Torch function mode that records which means make up a loss, and what each divides by.
+
+    Gradient accumulation needs these divisors, such as the number of non-padding tokens, to weight
+    micro-batches. A later division of a mean is included in its divisor.
+
+    >>> import torch
+    >>> logits = torch.zeros(3, 2, requires_grad=True)
+    >>> with LossDivisorTracker() as tracker:
+    ...     loss = F.cross_entropy(logits, torch.tensor([0, -100, 1])) / 5 + logits.mean()
+    >>> [mean.divisor for mean in tracker.get_means(loss)]
+    [10.0, 6.0]
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._means = WeakIdKeyDictionary()
+        self._sums = WeakIdKeyDictionary()
+        self._guarded_zeros = WeakIdKeyDictionary()
+
+    def get_means(self, loss: Tensor) -> list[MeanTerm]:
+        """Return the means on which a loss depends."""
+        return self._means.get(loss) or []
+
+    def get_sums(self, loss: Tensor) -> list[Tensor]:
+        """Return the sums that enter a loss without a division."""
+        return self._sums.get(loss) or []
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if isinstance(result, Tensor) and result.dim() <= 1:
+            self._record_call(func, args, kwargs or {}, result)
+        return result
+
+    def _record_call(self, func: Any, args: Any, kwargs: dict[str, Any], result: Tensor) -> None:
+        """Record which means, sums and clamped zeros the result of a torch call derives from."""
+        groups = (one if isinstance(one, list | tuple) else [one] for one in args)
+        tensors = [one for group in groups for one in group if isinstance(one, Tensor)]
+        name = getattr(func, "__name__", "")
+        if result.requires_grad and name not in (*_DIVISIONS, "mean"):
+            self._sums[result] = [total for one in tensors for total in self.get_sums(one)]
+            is_sum = name == "sum" or kwargs.get("reduction") == "sum"
+            if is_sum and result.dim() == 0 and not any(map(self.get_means, tensors)):
+                self._sums[result] = [result.detach().clone()]
+        else:
+            self._sums.pop(result, None)
+        if not result.requires_grad:
+            is_guard = result.dim() == 0 and name in _GUARDS
+            if is_guard and any(map(self._is_zero, tensors[func.__name__ == "where" :])):
+                self._guarded_zeros[result] = True
+        elif earlier := {id(mean): mean for one in tensors for mean in self.get_means(one)}:
+            means = [*earlier.values()]
+            if result.dim() == 0 and name in _DIVISIONS and len(args) > 1:
+                factor = float(self._find_divisor(func, args, kwargs))
+                means = [MeanTerm(mean.value, mean.divisor * factor) for mean in means]
+            self._means[result] = means
+        elif result.dim() == 0 and tensors:
+            if (divisor := self._find_divisor(func, args, kwargs)) is not None:
+                self._means[result] = [MeanTerm(result.detach().clone(), float(divisor))]
+
+    def _is_zero(self, tensor: Tensor) -> bool:
+        """Return whether a tensor is a scalar 0, or was 0 before a guard such as `clamp`."""
+        return tensor in self._guarded_zeros or (tensor.dim() == 0 and not tensor)
+
+    def _find_divisor(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        """Return the divisor of a call that gives a scalar; None if the call takes no mean."""
+        name = getattr(func, "__name__", "")
+        reduction = kwargs.get("reduction")
+        if name in _DIVISIONS and len(args) > 1:
+            if not isinstance(args[1], Tensor):
+                return args[1]
+            return 0 if args[1] in self._guarded_zeros else args[1].detach()
+        if func in (F.cross_entropy, F.nll_loss) and reduction == "mean":
+            return _sum_target_weights(read_signature(func).bind(*args, **kwargs).arguments)
+        if name == "nanmean":
+            return (~args[0].isnan()).sum()
+        if func is F.ctc_loss and reduction == "mean":
+            return args[0].shape[1]
+        if reduction == "batchmean":
+            return len(args[0])
+        is_mean = reduction == "mean" or (name == "mean" and args[0].dim())
+        return args[0].numel() if is_mean else None
+
+
+def _sum_target_weights(arguments: dict[str, Any]) -> Any:
+    """Return the number by which `F.cross_entropy` or `F.nll_loss` divides to take its mean.
+
+    This is the number of non-ignored targets, or the sum of their class weights. `arguments` holds
+    the arguments of the call by name.
+
+    Raises:
+        HookError: Label smoothing is used, and a target's class has the weight 0.
+    """
+    targets = arguments["target"]
+    if targets.is_floating_point():
+        return targets.numel() // targets.shape[min(1, targets.dim() - 1)]
+    kept = targets[targets != arguments["ignore_index"]]
+    if arguments["weight"] is None:
+        return len(kept)
+    weights = arguments["weight"][kept]
+    if arguments.get("label_smoothing") and not weights.all():
+        raise HookError(
+            "accumulate cannot weight micro-batches: label_smoothing gives a loss to targets whose"
+            " class has the weight 0; remove accumulate, or ignore these targets"
+        )
+    return weights.sum()
+
+
+class MicroBatchSource(NamedTuple):
+    """The examples of a batch, which can be read one micro-batch at a time.
+
+    Attributes:
+        size: Number of examples.
+        read: Maps a slice of the batch to the (inputs, targets) of those examples.
+        weight: Maps a slice of the batch to the total weight of its targets in the loss, as a
+            scalar. Without class weights, this is the number of non-ignored targets.
+    """
+
+    size: int
+    read: Callable[[slice], tuple[Tensor, Tensor]]
+    weight: Callable[[slice], Tensor]
+
+
+def needs_micro_batches(batch_size: int, micro_batch_size: int | None) -> bool:
+    """Return whether a batch is so large that it is automatically split into micro-batches.
+
+    This holds above 16 times `micro_batch_size`, and never if `micro_batch_size` is None.
+    """
+    return micro_batch_size is not None and batch_size > _MAX_UNSPLIT_FACTOR * micro_batch_size
+
+
+def count_micro_batches(
+    batch_size: int, accumulation_steps: int, micro_batch_size: int | None
+) -> int:
+    """Return the number of micro-batches into which a batch is split for gradient accumulation.
+
+    This is normally the user's setting `accumulation_steps`. A batch of more than 16 times
+    `micro_batch_size` examples gets enough parts that none exceeds `micro_batch_size`, unless that
+    is None.
+    """
+    if micro_batch_size is None or not needs_micro_batches(batch_size, micro_batch_size):
+        return accumulation_steps
+    return max(accumulation_steps, -(-batch_size // micro_batch_size))
+
+
+def exceeds_token_read_limit(sequence_count: int, sequence_length: int) -> bool:
+    """Return whether a batch has several sequences and too many tokens (2^20) to read at once."""
+    return sequence_count > max(1, _TOKENS_AT_ONCE // sequence_length)
+
+
+def iterate_sequence_index_blocks(
+    batch: Batch, rows: slice, sequence_length: int
+) -> Iterator[tuple[Tensor, Tree]]:
+    """Yield (example indices, padding mask) for the slice `rows` of a batch, block by block.
+
+    A block covers about 2^18 tokens, which bounds the memory needed to read its sequences.
+    """
+    indices, mask = take((batch.indices, batch.mask), rows)
+    size = max(1, _TOKENS_AT_ONCE // 4 // sequence_length)
+    return (take((indices, mask), slice(at, at + size)) for at in range(0, len(indices), size))
+
+
+def accumulate_gradients(
+    gradient_fn: Callable[[Tensor, Tensor, Batch], StepGradient],
+    examples: MicroBatchSource,
+    batch: Batch,
+    micro_batch_count: int,
+) -> StepGradient:
+    """Compute a batch's gradient and loss as a weighted mean over its micro-batches.
+
+    Each micro-batch is weighted by the total weight of its non-ignored targets.
+
+    Args:
+        gradient_fn: Computes the gradient of a micro-batch from its inputs, targets and `Batch`. It
+            must not change the model's buffers.
+        examples: The examples of the batch.
+        batch: The batch, with its padding mask and random key.
+        micro_batch_count: Number of micro-batches; capped at the number of examples.
+    """
+    micro_batch_count = min(micro_batch_count, examples.size)
+    # With a single key, dropout would drop the same units in every micro-batch.
+    keys = () if is_absent(batch.key) else KeyedStream(batch.key).draw_bits((micro_batch_count,))
+
+    total_count = examples.weight(slice(None))
+    dtypes = list[torch.dtype]()
+
+    def compute_weighted(index: int, rows: slice) -> StepGradient:
+        indices, mask = take((batch.indices, batch.mask), rows)
+        grad = gradient_fn(*examples.read(rows), Batch(indices, mask, key=take(keys, index)))
+        dtypes[:] = [one.dtype for one in leaves(grad)]
+        grad = tree_map(widen_to_float32, grad)
+        weight = examples.weight(rows).to(grad.shared.dtype) / total_count
+        # A mean over no target may be NaN.
+        return tree_map(lambda one: torch.where(weight > 0, weight * one, 0.0), grad)
+
+    first, *others = enumerate(split_evenly(examples.size, micro_batch_count))
+    total = compute_weighted(*first)
+    for part in others:
+        total = tree_map(torch.add, total, compute_weighted(*part))
+    return unflatten_like(total, map(Tensor.to, leaves(total), dtypes, strict=True))
+
+
+def split_evenly(count: int, parts: int) -> Iterator[slice]:
+    """Yield `parts` consecutive slices of `count` items whose sizes differ by at most one."""
+    return (slice(at * count // parts, (at + 1) * count // parts) for at in range(parts))

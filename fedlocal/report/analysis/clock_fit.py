@@ -12,15 +12,15 @@ from scipy.optimize import least_squares, nnls
 from fedlocal.report.analysis.clocks import read_ledger
 from fedlocal.report.analysis.series import is_evaluation_metric
 from fedlocal.report.runs import FinishedRun
-from fedlocal.rounds.clock.fitted import FittedClock
-from fedlocal.rounds.clock.workload import (
+from fedlocal.rounds.client.trace_status import find_last_trace_check_round
+from fedlocal.rounds.clock.fitted import (
     PROCESS_NAMES,
+    FittedClock,
     RoundLoad,
     Workload,
     count_round_load,
     read_workload,
 )
-from fedlocal.rounds.trace_status import find_last_trace_check_round
 from fedlocal.utils.arrays import FloatArray
 
 MIN_ROUNDS = 3

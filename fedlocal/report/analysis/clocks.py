@@ -12,9 +12,9 @@ from fedlocal.migrations import read_stored
 from fedlocal.report.runs import FinishedRun
 from fedlocal.rounds.ledger import Ledger, load_ledger
 from fedlocal.runs.record.record import load_record
-from fedlocal.utils.checksums import verify_checksum
-from fedlocal.utils.reading import check_npz
-from fedlocal.utils.run_layout import LEDGER, ORIGIN
+from fedlocal.utils.files.checksums import verify_checksum
+from fedlocal.utils.files.reading import check_npz
+from fedlocal.utils.files.run_layout import LEDGER, ORIGIN
 
 # Key of the clock, its factor to the printed unit, and the text around its value.
 _TERMS = (

@@ -13,8 +13,8 @@ from typing import Any
 from fedlocal.report.runs import FinishedRun, add_to_summary, is_unfinished, list_logged_values
 from fedlocal.report.selection.groups import Group, list_runs
 from fedlocal.report.settings import STRATEGY_TARGET
-from fedlocal.rounds.score_columns import FILE_UNITS_SUFFIX, split_score_column
-from fedlocal.utils.run_layout import PERSONAL
+from fedlocal.rounds.evaluations.columns import FILE_UNITS_SUFFIX, split_score_column
+from fedlocal.utils.files.run_layout import PERSONAL
 
 CLIENT_ACCURACY = "client_accuracy_mean"
 # Summary key that holds a run's validation metrics when the report hides them.

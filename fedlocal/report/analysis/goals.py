@@ -9,8 +9,8 @@ from fedlocal.report.analysis.comparable import choose_accuracy_metric
 from fedlocal.report.analysis.series import AXES, Row
 from fedlocal.report.runs import FinishedRun, list_logged_values, read_cost_budget
 from fedlocal.report.selection.groups import Group, list_runs
-from fedlocal.rounds.cost_budget import COST_FIELDS
-from fedlocal.rounds.directions import DIRECTIONS_KEY, infer_higher_is_better
+from fedlocal.rounds.evaluations.columns import DIRECTIONS_KEY, infer_higher_is_better
+from fedlocal.rounds.goal import COST_FIELDS
 
 # The costs of a target by their names in `--columns`, with their names in target.csv.
 TARGET_COSTS = {"rounds": "rounds", "steps": "local_steps", "bytes": "bytes", "seconds": "seconds"}

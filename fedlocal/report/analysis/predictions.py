@@ -29,8 +29,8 @@ from fedlocal.runs.results.predictions_file import (
     load_predictions,
 )
 from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.files.run_layout import PREDICTIONS
 from fedlocal.utils.logistic_fit import compute_likelihood_sums, fit_logistic_by_newton, sigmoid
-from fedlocal.utils.run_layout import PREDICTIONS
 
 SCORES = ("accuracy", "auc", "sensitivity", "specificity", "brier", "calibration_slope")
 # Values of 1 - specificity at which curves are averaged.

@@ -23,7 +23,7 @@ from fedlocal.report.analysis.series import NON_METRIC_COLUMNS, get_last_value, 
 from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.runs import FinishedRun, add_to_summary, read_cost_budget
 from fedlocal.report.selection.groups import Caveat, Group, list_runs
-from fedlocal.rounds.directions import DIRECTIONS_KEY, infer_higher_is_better
+from fedlocal.rounds.evaluations.columns import DIRECTIONS_KEY, infer_higher_is_better
 from fedlocal.utils.checks import did_you_mean
 
 # Papers on fairness report these; the variance is the square of the deviation.

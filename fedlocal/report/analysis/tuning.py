@@ -23,7 +23,7 @@ from fedlocal.report.settings import (
     get_row_values,
     group_rows,
 )
-from fedlocal.rounds.directions import TRAIN_OBJECTIVE
+from fedlocal.rounds.evaluations.columns import TRAIN_OBJECTIVE
 
 DEFAULT_SELECTION_METRICS = ("validation_accuracy", "validation_loss")
 

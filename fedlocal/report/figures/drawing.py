@@ -17,7 +17,7 @@ from fedlocal.report.figures.styles import (
     FigureStyles,
     LineStyle,
 )
-from fedlocal.utils.escaping import escape_control_characters, escape_matplotlib
+from fedlocal.utils.text import escape_control_characters, escape_matplotlib
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -23,7 +23,7 @@ from fedlocal.report.settings import (
 )
 from fedlocal.report.tabular.csv_files import compute_column_statistics
 from fedlocal.report.tabular.table import Cell, Column, Table, build_cell
-from fedlocal.utils.escaping import is_number
+from fedlocal.utils.text import is_number
 
 # Default keys of the rows and columns, if both vary.
 DEFAULT_AXIS_KEYS = ("K", "H")

@@ -59,10 +59,10 @@ from fedlocal.report.settings import (
     is_determined,
     list_varied_keys,
 )
-from fedlocal.rounds.score_columns import FILE_UNITS_SUFFIX
-from fedlocal.utils.escaping import is_number
-from fedlocal.utils.reading import read_text, wrap_parse_errors
-from fedlocal.utils.run_layout import CLIENT_SCORES
+from fedlocal.rounds.evaluations.columns import FILE_UNITS_SUFFIX
+from fedlocal.utils.files.reading import read_text, wrap_parse_errors
+from fedlocal.utils.files.run_layout import CLIENT_SCORES
+from fedlocal.utils.text import is_number
 
 # Curves of a classifier, with the names of their axes.
 CLASSIFIER_CURVES = {

@@ -23,9 +23,9 @@ from fedlocal.report.settings import (
     group_rows,
 )
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.escaping import is_number
-from fedlocal.utils.reading import wrap_parse_errors
-from fedlocal.utils.run_layout import LEDGER
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.run_layout import LEDGER
+from fedlocal.utils.text import is_number
 
 # Share of the summed learning rates by which two runs may differ, since drops fall on whole rounds.
 _RATE_TOLERANCE = 0.05

@@ -10,22 +10,20 @@ from fedlocal.report.runs import FinishedRun, name_runs
 from fedlocal.report.selection.groups import Group, list_runs
 from fedlocal.report.selection.versions import Records, find_code_versions, load_records
 from fedlocal.report.settings import CODE, SUPERSEDED_RULES
-from fedlocal.runs.record.comparison import (
-    compare_code,
-    compare_layers,
-    compare_settings,
-    drop_accepted_edits,
-    join_differences,
-)
 from fedlocal.runs.record.modules import list_file_edits
 from fedlocal.runs.record.record import (
     ARRAY_PREFIX,
     ATTRIBUTE_PREFIX,
     INITIAL_MODEL,
     VARIABLE_PREFIX,
+    compare_code,
+    compare_layers,
+    compare_settings,
+    drop_accepted_edits,
+    join_differences,
 )
-from fedlocal.utils.plurals import format_count
-from fedlocal.utils.run_layout import ORIGIN
+from fedlocal.utils.files.run_layout import ORIGIN
+from fedlocal.utils.text import format_count
 
 # Endings of the entries that may follow the seed, as arrays may.
 _SEED_DEPENDENT_SUFFIXES = "seed", "attack.clients", INITIAL_MODEL

@@ -11,10 +11,10 @@ from fedlocal.report.runs import FinishedRun, is_unfinished, name_runs
 from fedlocal.report.selection.groups import Caveat, has_grown_loss
 from fedlocal.report.settings import DATASET_KEYS, STRATEGY, STRATEGY_TARGET, SUPERSEDED_RULES
 from fedlocal.runs.warnings_file import read_warnings
-from fedlocal.utils.plurals import format_count
-from fedlocal.utils.run_layout import WARNINGS
+from fedlocal.utils.files.run_layout import WARNINGS
+from fedlocal.utils.files.writing import uses_differential_privacy
 from fedlocal.utils.run_warnings import LOG_CATEGORY
-from fedlocal.utils.secret_files import uses_differential_privacy
+from fedlocal.utils.text import format_count
 
 # In the papers, the workers all-reduce or all-gather their compressed messages.
 _DENSE_BROADCAST_STRATEGIES = ("cser", "demo", "power_sgd", "sparse_loco")

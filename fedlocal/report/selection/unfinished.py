@@ -24,9 +24,9 @@ from fedlocal.report.runs import (
 )
 from fedlocal.report.settings import UNFINISHED
 from fedlocal.runs.record.record import load_record
+from fedlocal.utils.files.reading import read_text, wrap_parse_errors
+from fedlocal.utils.files.run_layout import METRICS_CSV, ORIGIN, SITES, SUMMARY
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.reading import read_text, wrap_parse_errors
-from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SITES, SUMMARY
 from fedlocal.utils.run_warnings import suppress_warnings
 
 

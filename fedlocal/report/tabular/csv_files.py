@@ -23,7 +23,7 @@ from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.columns import list_stated_keys
 from fedlocal.report.selection.groups import Caveat, Group, list_runs
 from fedlocal.report.settings import format_setting_value
-from fedlocal.utils.escaping import escape_csv_cell
+from fedlocal.utils.text import escape_csv_cell
 
 CAVEATS = "caveats"
 

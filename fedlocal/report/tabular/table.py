@@ -11,7 +11,7 @@ from pathlib import Path
 from textwrap import TextWrapper
 
 from fedlocal.report.selection.groups import Caveat
-from fedlocal.utils.escaping import (
+from fedlocal.utils.text import (
     escape_control_characters,
     escape_html,
     escape_latex,

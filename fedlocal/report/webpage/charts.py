@@ -11,7 +11,7 @@ from numpy.typing import ArrayLike
 
 from fedlocal.report.figures.layout import PlotLayout, PlotLine
 from fedlocal.report.figures.styles import FigureStyles, LineStyle
-from fedlocal.utils.escaping import escape_control_characters, escape_html
+from fedlocal.utils.text import escape_control_characters, escape_html
 
 AXIS_LAYOUT = {
     "gridcolor": "#e6e8eb",

@@ -36,7 +36,7 @@ from fedlocal.report.tabular.table import Cell, Table, to_html
 from fedlocal.report.webpage.charts import Chart, charts_to_json, describe_line, render_chart
 from fedlocal.report.webpage.graphs import build_graph_charts
 from fedlocal.report.webpage.partitions import build_partition_charts
-from fedlocal.utils.escaping import escape_html
+from fedlocal.utils.text import escape_html
 
 TEMPLATE_FOLDER = Path(__file__).with_name("page")
 # For each fraction, cost tables show the best accuracy that this fraction of the groups reach.

@@ -12,9 +12,9 @@ from fedlocal.data.tables.preparation import read_table_preprocessing
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.settings import build_labels_from_settings, get_root_key
 from fedlocal.report.webpage.charts import AXIS_LAYOUT, Chart
-from fedlocal.utils.escaping import escape_html
-from fedlocal.utils.reading import read_npz
-from fedlocal.utils.run_layout import PARTITION, PREPARATION, VOCABULARY
+from fedlocal.utils.files.reading import read_npz
+from fedlocal.utils.files.run_layout import PARTITION, PREPARATION, VOCABULARY
+from fedlocal.utils.text import escape_html
 
 # More rows than this cannot be told apart.
 MAX_CLIENTS = 100

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.attacks.base import Overheard, UpdateAttack, find_client_index
-from fedlocal.slots.mixing.robust.distances import compute_squared_distances
+from fedlocal.slots.mixing.robust.statistics import compute_squared_distances
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.rng import Purpose, create_generator, iter_client_generators

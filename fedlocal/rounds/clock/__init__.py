@@ -7,12 +7,13 @@ from fedlocal.rounds.clock.clock import (
     FloatArray,
     Law,
     Pareto,
+    RegionClock,
     ShiftedExponential,
+    Trace,
     combined_seconds,
+    read_step_times,
 )
 from fedlocal.rounds.clock.fitted import FittedClock, read_clock
-from fedlocal.rounds.clock.measured_times import Trace, read_step_times
-from fedlocal.rounds.clock.regions import RegionClock
 
 __all__ = [
     "Clock",

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.rounds.clock.clock import Clock
-from fedlocal.utils.reading import read_json, wrap_parse_errors
-from fedlocal.utils.run_layout import ARRIVALS, SUMMARY
+from fedlocal.utils.files.reading import read_json, wrap_parse_errors
+from fedlocal.utils.files.run_layout import ARRIVALS, SUMMARY
 
 HEADER = "seconds,event,client,steps"
 _COLUMNS = HEADER.split(",")

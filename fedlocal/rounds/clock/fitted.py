@@ -1,19 +1,21 @@
-"""The clock that predicts the real time of rounds on ranks or at sites, and its file."""
+"""The clock that predicts the real time of rounds on ranks or at sites from their workload."""
 
 import json
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.rounds.clock.clock import Clock
-from fedlocal.rounds.clock.workload import PROCESS_NAMES, RoundLoad, Workload, count_round_load
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import read_json, wrap_parse_errors
+from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.files.reading import read_json, wrap_parse_errors
+from fedlocal.utils.files.writing import write_atomically
 
 # The keys of the file besides its format.
 _FIELD_TYPES = {
@@ -28,6 +30,11 @@ _FIELD_TYPES = {
     "bandwidth_bytes": int | float,
     "seconds_per_encoding": dict,
 }
+
+# Key of the workload in a run's summary.
+WORKLOAD_KEY = "workload"
+# The runtimes that a clock can be fitted to, with the names of their processes.
+PROCESS_NAMES = {"distributed": "ranks", "deployed": "sites"}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -172,3 +179,170 @@ def read_clock(path: str | Path, bandwidth_bytes: float | None = None) -> Fitted
 def _is_non_bool_instance(value: object, expected_type: Any) -> bool:
     """Return `isinstance(value, kind)`, except that a bool never matches."""
     return isinstance(value, expected_type) and not isinstance(value, bool)
+
+
+class Workload(NamedTuple):
+    """The sizes of a run's model and messages, from which a fitted clock predicts round times.
+
+    The sizes supplement the ledger (the log of each client's bytes and steps), and are equal in all
+    runtimes. A rank is a process of a distributed run, and a site is a machine of a deployed run. A
+    range is [minimum, maximum] bytes.
+
+    Attributes:
+        model: Number and dtype of the trained parameters, and a digest of all shapes.
+        batch_size: The distinct batch sizes; "0" for full batches.
+        clients: Number of clients.
+        step: Names of the components that compute a local step.
+        uplink: Kind of the updates' compressor; "" for none.
+        downlink: Kind of the broadcast's compressor; "" for none.
+        has_states: Whether clients have states, which tie them to a rank.
+        ledger_copies: Mean number of times that the ledger counts one upload: once per receiver.
+        upload_range: Size of an upload to a server.
+        broadcast_range: Size of a broadcast of a server.
+        shares_broadcast: Whether one broadcast serves all clients of a site.
+        gradient_bytes: Size of a gradient that is exchanged before the local steps; 0 for none.
+        message_range: Size of a client's message to another rank; zeros if the ranks send sums.
+        sum_bytes: Size of the sum of the updates; 0 if the ranks send messages.
+        report_bytes: Size of everything else that a client sends to other ranks after its steps.
+        sums_reports: Whether the ranks sum the values of `report_bytes` over the clients, instead
+            of sending them for each client.
+        overlaps: Whether the ranks' messages or sums travel during the local steps.
+    """
+
+    model: str
+    batch_size: str
+    clients: int
+    step: str
+    uplink: str
+    downlink: str
+    has_states: bool
+    ledger_copies: float
+    upload_range: list[int]
+    broadcast_range: list[int]
+    shares_broadcast: bool
+    gradient_bytes: int
+    message_range: list[int]
+    sum_bytes: int
+    report_bytes: int
+    sums_reports: bool
+    overlaps: bool
+
+
+class RoundLoad(NamedTuple):
+    """The computation and communication of one round, from which its duration is predicted.
+
+    Attributes:
+        exchanges: Number of communication round trips, each of which has a fixed cost.
+        steps: Local steps of the busiest process.
+        encodings: Number of messages that are compressed one after another, by kind of compressor.
+        early_bytes: Bytes of all processes that travel during the local steps.
+        late_bytes: Bytes whose transfer does not overlap with the local steps.
+    """
+
+    exchanges: int
+    steps: int
+    encodings: Counter[str]
+    early_bytes: float
+    late_bytes: float
+
+
+def read_workload(summary: dict[str, Any]) -> Workload:
+    """Read the model and message sizes that predict round times from a run's summary.
+
+    Raises:
+        ValueError: The summary does not have these sizes; the message says why.
+    """
+    entry = summary.get(WORKLOAD_KEY)
+    if isinstance(entry, str):
+        raise ValueError(entry)
+    if not isinstance(entry, dict) or not entry.keys() >= {*Workload._fields}:
+        raise ValueError("the summary has no workload; repeat the run")
+    return Workload(*(entry[name] for name in Workload._fields))
+
+
+def count_round_load(
+    workload: Workload, record: RoundRecord, runtime_name: str, num_processes: int
+) -> RoundLoad:
+    """Count the local steps, compressions and transferred bytes that set a round's duration.
+
+    Args:
+        workload: The run's model and message sizes.
+        record: Local steps and bytes of each client in the round.
+        runtime_name: "distributed" for ranks that communicate directly, or "deployed" for machines
+            that communicate through a server.
+        num_processes: Number of ranks or machines among which the clients are divided.
+    """
+    answered = record.steps > 0
+    if not answered.any():
+        return RoundLoad(exchanges=1, steps=0, encodings=Counter(), early_bytes=0, late_bytes=0)
+    shortest, longest = workload.upload_range
+    uploads = np.clip(record.uplink_bytes[answered] / workload.ledger_copies, shortest, longest)
+    if runtime_name == "distributed":
+        process_ids = (record.clients if workload.has_states else answered.cumsum()) % num_processes
+        early, late = _count_inter_rank_bytes(workload, uploads, num_processes)
+        exchanges = 1
+    else:
+        process_ids = _map_clients_to_sites(record.clients, workload.clients, num_processes)
+        early = 0.0
+        late = _count_deployed_round_bytes(workload, uploads, record.downlink_bytes, process_ids)
+        exchanges = 2 if workload.gradient_bytes else 1
+    encodings = Counter[str]()
+    if workload.uplink:
+        encodings[workload.uplink] += int(np.bincount(process_ids[answered]).max())
+    if workload.downlink:
+        encodings[workload.downlink] += 1 if workload.shares_broadcast else workload.clients
+    steps = int(np.bincount(process_ids, record.steps).max())
+    return RoundLoad(exchanges, steps, encodings, early_bytes=early, late_bytes=late)
+
+
+def _count_inter_rank_bytes(
+    workload: Workload, upload_bytes: FloatArray, num_ranks: int
+) -> tuple[float, float]:
+    """Count the bytes that the ranks of a distributed run exchange in one round.
+
+    Among N ranks, a client's message travels N - 1 times and an all-reduced sum 2 (N - 1) times.
+    `upload_bytes` holds the size of each client's upload.
+
+    Returns:
+        The bytes whose transfer overlaps with the local steps, and the remaining bytes.
+    """
+    omitted = workload.upload_range[1] - upload_bytes
+    shortest, longest = workload.message_range
+    updates = float(np.maximum(longest - omitted, shortest).sum()) + 2 * workload.sum_bytes
+    reports = workload.report_bytes * (2 if workload.sums_reports else len(upload_bytes))
+    total = (num_ranks - 1) * (updates + reports + 2 * workload.gradient_bytes)
+    early = (num_ranks - 1) * updates if workload.overlaps else 0.0
+    return early, total - early
+
+
+def _count_deployed_round_bytes(
+    workload: Workload, upload_bytes: FloatArray, downlink_bytes: IntArray, client_sites: IntArray
+) -> float:
+    """Count the bytes that a deployed run's server sends and receives in one round.
+
+    Gossip messages count too, because the server relays them.
+
+    Args:
+        workload: The run's model and message sizes.
+        upload_bytes: Size of the upload of each client that replied.
+        downlink_bytes: Bytes that each client of the round received.
+        client_sites: Index of the machine that hosts each client of the round. The clients of one
+            machine may share a broadcast.
+    """
+    shortest, longest = workload.broadcast_range
+    broadcasts = np.clip(downlink_bytes - workload.gradient_bytes, shortest, longest)
+    if workload.shares_broadcast:
+        broadcasts = np.array(
+            [broadcasts[client_sites == site].max() for site in np.unique(client_sites)]
+        )
+    gradients = workload.gradient_bytes * (len(upload_bytes) + len(broadcasts))
+    return float(upload_bytes.sum() + broadcasts.sum() + gradients)
+
+
+def _map_clients_to_sites(clients: IntArray, num_clients: int, num_sites: int) -> IntArray:
+    """Return the index of the machine (site) that hosts each of the client ids `clients`.
+
+    The ids 0 to `num_clients` - 1 are divided into `num_sites` consecutive, nearly equal blocks.
+    """
+    sizes = num_clients // num_sites + (np.arange(num_sites) < num_clients % num_sites)
+    return np.searchsorted(sizes.cumsum(), clients, side="right")

@@ -7,18 +7,16 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.widening import widen_to_float32
-from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.evaluations.choice import choose_best_model_per_client
+from fedlocal.objective.precision import widen_to_float32
+from fedlocal.rounds.cohorts.client_table import ClientTable
+from fedlocal.rounds.evaluations.client_scores import compute_training_losses
 from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks
 from fedlocal.rounds.run_state import ClientState, RoundPlan, RunState, select_global_models
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion, Strategy, Timing
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.lazy_rows import LazyRows
+from fedlocal.vectors.rows import LazyRows, SharedRows, accumulate_weighted_sum
 from fedlocal.vectors.running_sums import is_too_large_to_stack, split_row_indices
-from fedlocal.vectors.shared_rows import SharedRows
-from fedlocal.vectors.stacking import accumulate_weighted_sum
 from fedlocal.vectors.trees import Tree, is_absent, is_present, take, tree_map
 
 
@@ -218,3 +216,26 @@ def has_per_client_models(sim: Simulation) -> bool:
     return (
         sim.strategy.mixing.clients_choose or is_present(mixing.memory(sim.start)) or inner.averages
     )
+
+
+def choose_best_model_per_client(
+    sim: Simulation, global_models: Tensor, plan: RoundPlan, parts: LocalParts
+) -> Tensor:
+    """Return the index of the global model with the lowest training loss on each client, [S].
+
+    Args:
+        sim: The run.
+        global_models: The server's J candidate models, [J, P]. Ties go to the first model.
+        plan: Plan of the round, which lists the S participating clients (its members).
+        parts: Personal parameters and buffers of the members, every tensor [S, ...].
+    """
+    count = len(plan.members)
+    losses = [compute_training_losses(sim, plan, x.expand(count, -1), parts) for x in global_models]
+    # A model without a finite loss is the last choice.
+    best = np.nan_to_num(np.stack(losses), nan=np.inf).argmin(0)
+    return torch.from_numpy(best).to(global_models.device)
+
+
+def find_model_index(global_models: Tensor, model: Tensor) -> int:
+    """Return the index of the first row of `global_models` [J, P] equal to `model`; 0 if none."""
+    return int((global_models == model).all(1).int().argmax())

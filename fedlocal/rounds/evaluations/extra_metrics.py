@@ -3,11 +3,11 @@
 import re
 import sys
 import warnings
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
-from functools import partial
+from functools import partial, update_wrapper
 from itertools import product
 from math import isnan, nan
 from typing import Any
@@ -16,12 +16,11 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.metrics import Evaluated, Metric, Undefined
-from fedlocal.objective.widening import call_in_at_least_float32
-from fedlocal.rounds.directions import find_metric_direction
-from fedlocal.rounds.model_metric import ModelMetric
-from fedlocal.utils.device import to_float64
+from fedlocal.objective.precision import call_in_at_least_float32
+from fedlocal.rounds.evaluations.columns import find_metric_direction
+from fedlocal.utils.machine.device import to_float64
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.signatures import read_signature
+from fedlocal.utils.user_code import read_signature
 
 log = get_logger(__name__)
 
@@ -462,3 +461,44 @@ def _check_metric(name: str, metric: Any) -> None:
 
 
 NO_METRICS = CustomMetrics()
+
+
+class ModelMetric:
+    """A metric that calls the model, such as the word error rate of generated text.
+
+    Give it in `simulate(metrics=...)`, or use the class as a decorator and name the function in a
+    `_target_`. It runs on the test set, the validation set and each client's test examples.
+
+    Args:
+        function: `function(model, batches)` returns a number, or a dict of numbers. The metric NAME
+            then has the column test_NAME, or test_NAME_KEY for each key. The model is in eval mode
+            and without gradients, and changes to it do not last. The batches are on the model's
+            device, and can be iterated repeatedly.
+        higher_is_better: Whether larger values are better. By default the function's attribute of
+            this name decides, or else the column's name.
+
+    >>> import fedlocal, torch
+    >>> @fedlocal.ModelMetric
+    ... def count_rows(model, batches):
+    ...     return sum(len(model(x)) for x, _ in batches)
+    >>> data = torch.randn(20, 2), torch.arange(20) % 3
+    >>> options = {"test": data, "metrics": {"rows": count_rows}, "device": "cpu"}
+    >>> result = fedlocal.simulate(torch.nn.Linear(2, 3), [data], fedlocal.Method(), 1, **options)
+    >>> result.history[-1]["test_rows"]
+    20.0
+    """
+
+    def __init__(self, function: Callable[..., Any], higher_is_better: bool | None = None) -> None:
+        if not callable(function) or isinstance(function, type):
+            raise ValueError(f"ModelMetric needs a function f(model, batches), got {function!r}")
+        if higher_is_better is None:
+            higher_is_better = getattr(function, "higher_is_better", None)
+        if not isinstance(higher_is_better, bool | None):
+            raise ValueError(f"higher_is_better must be True or False, got {higher_is_better!r}")
+        update_wrapper(self, function, updated=())
+        self.function = function
+        self.higher_is_better = higher_is_better
+
+    def __call__(self, model: Any, batches: Iterable[Any], **options: Any) -> Any:
+        """Call the function; `options` are its further arguments."""
+        return self.function(model, batches, **options)

@@ -6,10 +6,10 @@ from torch import Tensor
 
 from fedlocal.objective.class_means import NearClassMeans
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.widening import widen_to_float32
-from fedlocal.rounds.directions import TRAIN_OBJECTIVE
+from fedlocal.objective.precision import widen_to_float32
+from fedlocal.rounds.evaluations.columns import TRAIN_OBJECTIVE
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.slots.coupled_decay import sum_l2_weight_decay
+from fedlocal.slots.strategy import sum_l2_weight_decay
 from fedlocal.vectors.trees import leaves
 
 # Numbers that are squared at once, so that a large model is not copied.

@@ -1,29 +1,51 @@
-"""Outputs of a model on a whole set of examples, in batches."""
+"""Run a model on a set of examples in batches, and collect its outputs or their metrics.
+
+Split an evaluation set into batches, for a `Strategy` or a `fedlocal.Method`.
+
+A `DataLoader` keeps its batches. Other sets are cut into batches of at most `evaluate.batch_size`
+examples and `MAX_OUTPUT_ELEMENTS` logits, unless the model's outputs depend on their batch.
+
+Compute metrics batch by batch, for sets whose outputs would not fit into memory.
+
+A language model has a score for every vocabulary entry at every position: 200 MB for a text of 1024
+tokens.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from math import nan
+from math import exp, inf, nan
 from typing import Any
+from weakref import WeakSet
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from fedlocal.data.lazy.sources import needs_per_dataset_batches, split_into_eval_batches
+from fedlocal.data.lazy.sources import (
+    ExampleSet,
+    OrderedBatches,
+    needs_per_dataset_batches,
+    split_into_eval_batches,
+)
+from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
 from fedlocal.objective.checks.rowwise_check import ROWWISE_SUBJECT, SMALL_BATCH, restore_batch_axis
 from fedlocal.objective.checks.tolerances import are_close, are_within_rounding
+from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
+from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import copy_sharing_frozen
 from fedlocal.objective.precision import use_full_precision
-from fedlocal.rounds.evaluations.batching import warn_of_ignored_batch_size
-from fedlocal.utils.memory import is_out_of_memory
+from fedlocal.objective.scoring.metric_counts import can_compute_from_counts
+from fedlocal.objective.steps.batch_reader import is_mean_over_tokens
+from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
+from fedlocal.utils.machine.memory import is_out_of_memory
+from fedlocal.utils.machine.threads import run_in_threads
 from fedlocal.utils.run_warnings import get_logger, log_warning_once
-from fedlocal.utils.threads import run_in_threads
 from fedlocal.vectors.trees import Tree, is_absent, leaves
 
 log = get_logger(__name__)
@@ -31,6 +53,12 @@ log = get_logger(__name__)
 # Images per batch and core in channels-last format; larger batches overflow the core's caches.
 # Convolutions and pooling are twice as fast in this format as in channels-first.
 IMAGES_PER_BATCH = 128
+
+DEFAULT_BATCH_SIZE = 500
+# Maximum number of output elements per batch, unless a single example has more.
+MAX_OUTPUT_ELEMENTS = 1 << 24
+
+_warned = WeakSet[object]()
 
 
 def compute_model_outputs(
@@ -213,3 +241,124 @@ def create_evaluation_rng_key(objective: Objective, seed: int, like: Tensor) -> 
     """Return `seed` as a tensor on the device of `like`; () if eval mode is deterministic."""
     _, is_random_in_eval = objective.random
     return torch.tensor(seed, device=like.device) if is_random_in_eval else ()
+
+
+def compute_max_batch_size(logits_per_example: int) -> int:
+    """Return the largest batch size, at least 1, whose logits fit in `MAX_OUTPUT_ELEMENTS`."""
+    return max(1, MAX_OUTPUT_ELEMENTS // max(1, logits_per_example))
+
+
+def split_evaluation_batches(task: Task, examples: ExampleSet, batch_size: int) -> OrderedBatches:
+    """Split examples into evaluation batches of at most `batch_size`, fewer for large outputs.
+
+    `task` gives the number of logits per example, and whether the model treats examples
+    independently. If it does not, all examples form one batch. A `DataLoader` keeps its batches.
+    """
+    size = min(batch_size, compute_max_batch_size(task.logit_count))
+    batches = OrderedBatches(examples, size, task.is_rowwise)
+    if not task.is_rowwise:
+        requested_batches = split_into_eval_batches(examples.source.x, examples.rows, batch_size)
+        if len(requested_batches) > len(batches):
+            warn_of_ignored_batch_size(task, batch_size)
+    return batches
+
+
+def warn_of_ignored_batch_size(warn_once_key: object, batch_size: int) -> None:
+    """Warn that `evaluate.batch_size` is ignored, as the model needs the whole set in one batch.
+
+    The default batch size causes no warning. `warn_once_key` is an object that identifies the run
+    (its task or objective), so that the warning appears only once.
+    """
+    if batch_size == DEFAULT_BATCH_SIZE or warn_once_key in _warned:
+        return
+    _warned.add(warn_once_key)
+    log.warning(
+        "evaluate.batch_size=%d does not apply: the model's output for an example depends on its"
+        " batch, so each set is scored whole, as one batch. Usual causes are BatchNorm without"
+        " running statistics, and a recurrent layer without batch_first. To choose the batches,"
+        " give the set as a DataLoader",
+        batch_size,
+    )
+
+
+def has_perplexity(objective: Objective) -> bool:
+    """Return whether perplexity is defined: the loss is a mean token negative log-likelihood."""
+    return is_token_nll_loss(objective.loss, objective.sample_targets)
+
+
+def compute_perplexity(loss: float) -> float:
+    """Return exp(loss), which may be infinite."""
+    return inf if loss > 709 else exp(loss)
+
+
+def is_token_nll_loss(loss: Any, y: Tensor) -> bool:
+    """Return whether a loss is the mean negative log-likelihood of the tokens of sequences."""
+    return y.dim() == 2 and is_mean_over_tokens(loss, y) and not getattr(loss, "label_smoothing", 0)
+
+
+def can_accumulate_scores(objective: Objective, metrics: CustomMetrics) -> bool:
+    """Return whether an evaluation can add up per-batch results instead of keeping all outputs.
+
+    The model must treat examples independently, and one of these conditions must hold:
+
+    - The loss is a plain mean over tokens, and there are no extra `metrics`.
+    - The examples are windows of a token stream, which may be huge; the loss is such a mean or a
+      (class-weighted) cross-entropy; and all `metrics` can be computed from counts.
+    """
+    loss = objective.loss
+    is_plain = is_mean_over_tokens(objective.loss, objective.y)
+    if not objective.separable:
+        return False
+    if is_plain and not metrics.metrics:
+        return True
+    are_windows = isinstance(objective.y, LazyWindows) and objective.trimming is None
+    is_mean = is_plain or type(loss) is CrossEntropy
+    return are_windows and is_mean and can_compute_from_counts(metrics.metrics.values())
+
+
+@use_full_precision()
+def choose_scoring_chunk_size(
+    objective: Objective,
+    x: Tensor,
+    parts: LocalParts,
+    inputs: Tensor,
+    max_chunk_size: int,
+    metrics: CustomMetrics,
+) -> int | None:
+    """Return how many examples to score at a time, so that their outputs fit in memory.
+
+    The caller must have checked that the loss and the metrics can be accumulated over batches.
+
+    Args:
+        objective: Model and loss.
+        x: The shared parameters, [P].
+        parts: Personal parameters and buffers of the model.
+        inputs: Inputs of the set, [n, ...].
+        max_chunk_size: Upper bound of the result.
+        metrics: Metrics besides loss and accuracy.
+
+    Returns:
+        The number of examples; None if the evaluation set is small enough to be scored at once, or
+        cannot be split without changing its scores.
+    """
+    if len(inputs) < 2:
+        return None
+    key = create_evaluation_rng_key(objective, seed=0, like=x)
+    first_output = compute_batch_output(objective, x, parts, inputs[:1], key=key)
+    size = compute_max_batch_size(first_output.numel())
+    if len(inputs) <= size or first_output.dim() <= objective.y.dim():
+        return None
+    if metrics.metrics and first_output.shape[-1] == 1:
+        # Metrics treat targets with a single score each as labels, which have no per-class counts.
+        return None
+    size = min(size, max_chunk_size)
+    _, is_random_in_eval = objective.random
+    if is_random_in_eval:
+        return size
+    # A model's output may depend on the batch size, and this may change during a run.
+    compute = partial(objective.output, x, parts, inputs[: max(size, 2)], ())
+    if first_output.isfinite().any() and not are_within_rounding(
+        [first_output], [compute()[:1]], compute
+    ):
+        return None
+    return size

@@ -18,17 +18,10 @@ from fedlocal.objective import Objective
 from fedlocal.objective.accuracy import AccuracyCounts, count_correct
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metrics import R2, Evaluated
+from fedlocal.objective.precision import call_in_at_least_float32
 from fedlocal.objective.scoring.inference import prepare_outputs_for_metrics
 from fedlocal.objective.scoring.metric_counts import MetricCounts
-from fedlocal.objective.steps.target_weights import compute_target_weights
-from fedlocal.objective.widening import call_in_at_least_float32
-from fedlocal.rounds.evaluations.batched_metrics import (
-    can_accumulate_scores,
-    choose_scoring_chunk_size,
-    compute_perplexity,
-    is_token_nll_loss,
-)
-from fedlocal.rounds.evaluations.batching import DEFAULT_BATCH_SIZE
+from fedlocal.objective.steps.batch_reader import compute_target_weights
 from fedlocal.rounds.evaluations.extra_metrics import (
     NO_METRICS,
     CustomMetrics,
@@ -37,12 +30,17 @@ from fedlocal.rounds.evaluations.extra_metrics import (
     compute_metric,
 )
 from fedlocal.rounds.evaluations.model_outputs import (
+    DEFAULT_BATCH_SIZE,
+    can_accumulate_scores,
+    choose_scoring_chunk_size,
     compute_model_outputs,
+    compute_perplexity,
     create_evaluation_rng_key,
+    is_token_nll_loss,
 )
+from fedlocal.utils.arrays import Rows
 from fedlocal.utils.checks import check_integer, check_number
-from fedlocal.utils.device import to_float64
-from fedlocal.utils.row_indices import Rows
+from fedlocal.utils.machine.device import to_float64
 from fedlocal.vectors.rng import Purpose, create_generator
 
 

@@ -17,7 +17,7 @@ from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.slots import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
-from fedlocal.utils.reading import (
+from fedlocal.utils.files.reading import (
     FileRefused,
     read_decompressed_bytes,
     read_json,

@@ -7,8 +7,7 @@ and of `objective/steps/private_gradients.py` for examples.
 """
 
 from fedlocal.rounds.privacy.base import GaussianNoise, Privacy
-from fedlocal.rounds.privacy.client import ClientPrivacy
+from fedlocal.rounds.privacy.client import ClientPrivacy, TreePrivacy
 from fedlocal.rounds.privacy.example import ExamplePrivacy
-from fedlocal.rounds.privacy.ftrl import TreePrivacy
 
 __all__ = ["ClientPrivacy", "ExamplePrivacy", "GaussianNoise", "Privacy", "TreePrivacy"]

@@ -1,21 +1,29 @@
 """Base classes of the mechanisms of differential privacy."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import numpy as np
+
 from fedlocal.rounds.privacy.accounting import Account, Cohorts, calibrate_noise
 from fedlocal.slots import Strategy
+from fedlocal.slots.sampling import Sampling
+from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
 
 if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
 
+
 RELEASE_DESCRIPTION = (
     "the model after every round; the simulation's own measurements on the clients' examples, such"
     " as the train loss, are not counted"
 )
+
+# The methods of a sampling that select clients.
+SELECTION_METHODS = "cohort", "select", "choose"
 
 
 class PrivateMethod(NamedTuple):
@@ -134,3 +142,48 @@ class GaussianNoise(Privacy):
         """Raise ValueError for invalid clipping settings."""
         advice = "; the median norm of the clipped updates or gradients is a usual choice"
         check_number("privacy.clip", self.clip, advice, above=0)
+
+
+class ReleaseCounter:
+    """Counts how many noisy outputs (releases) have used each client's data, for DP accounting.
+
+    A release is a DP-SGD step, or a noisy sum of client updates.
+
+    Args:
+        num_clients: Number of clients, K.
+        of_round: Maps a round index to the distinct ids of the clients that the round's releases
+            use, [S], and their numbers of releases, [S] or one number for all.
+    """
+
+    def __init__(
+        self, num_clients: int, of_round: Callable[[int], tuple[IntArray, IntArray | int]]
+    ) -> None:
+        self._of_round = of_round
+        # Counts after the last requested number of rounds; larger requests continue from there.
+        self._rounds = 0
+        self._counts = np.zeros(num_clients, dtype=np.int64)
+
+    def count_after(self, rounds: int) -> IntArray:
+        """Return each client's number of releases after this number of rounds, [K]."""
+        if rounds < self._rounds:
+            self._rounds = 0
+            self._counts = np.zeros_like(self._counts)
+        for round_index in range(self._rounds, rounds):
+            clients, releases = self._of_round(round_index)
+            self._counts[clients] += releases
+        self._rounds = rounds
+        return self._counts.copy()
+
+
+def is_unmodified_sampler(sampling: Sampling, *sampler_classes: type[Sampling]) -> bool:
+    """Return whether a client sampler is an instance of `sampler_classes`, and selects alike.
+
+    It is false for a subclass that overrides a selection method. Privacy accounting cannot rely on
+    such a sampler, which may favor some clients or reveal which clients take part.
+    """
+    actual = type(sampling)
+    return any(
+        issubclass(actual, kind)
+        and all(getattr(actual, part) is getattr(kind, part) for part in SELECTION_METHODS)
+        for kind in sampler_classes
+    )

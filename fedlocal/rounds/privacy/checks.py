@@ -8,12 +8,12 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.objective.precision import use_full_precision
-from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.rounds.extensions.availability import Availability, get_availability
 from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.extensions.guard import get_guard
+from fedlocal.rounds.goal import COST_FIELDS
 from fedlocal.rounds.messages.formats import build_dummy_upload, build_zero_gradient
-from fedlocal.rounds.privacy.secrecy import is_unmodified_sampler
+from fedlocal.rounds.privacy.base import is_unmodified_sampler
 from fedlocal.rounds.run_state import init_server
 from fedlocal.slots import Strategy, Timing
 from fedlocal.slots.adapters.stacks import OwnFactors

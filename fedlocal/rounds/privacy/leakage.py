@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from torch import nn
 
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.loaders.flamby_heart import FITTED_STATISTICS as OF_HOSPITALS
 from fedlocal.data.loaders.vision.scaling import FITTED_STATISTICS as OF_IMAGES
 from fedlocal.rounds.metrics import EPSILON

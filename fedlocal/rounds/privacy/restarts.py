@@ -10,11 +10,12 @@ import hashlib
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, replace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from fedlocal.objective.steps.private_gradients import PrivateGradients
+from fedlocal.rounds.cohorts.population import InProcessPopulation
 from fedlocal.rounds.privacy.accounting import (
     Account,
     FixedSizeCohorts,
@@ -22,12 +23,17 @@ from fedlocal.rounds.privacy.accounting import (
     PoissonCohorts,
     compute_gaussian_epsilon,
 )
+from fedlocal.rounds.privacy.client import EpochsOfCohorts
 from fedlocal.rounds.privacy.example import LocalBatches, build_dp_sgd_accounting_inputs
-from fedlocal.rounds.privacy.ftrl import EpochsOfCohorts
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, PrivateMean, TreeMean
 from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.rng import SecretKey
+
+if TYPE_CHECKING:
+    from fedlocal.rounds.simulation import Simulation
+
 
 # Key in the privacy report.
 RESTARTS = "restarts"
@@ -207,4 +213,44 @@ def _find_last_allowed_round(
     further = range(completed_rounds + 1, max_rounds + 1)
     return completed_rounds + bisect_left(
         further, True, key=lambda n: (restarted_account.of_rounds(n) or 0.0) > budget
+    )
+
+
+def runs_on_flower_nodes(sim: Simulation) -> bool:
+    """Return whether the clients run on remote Flower nodes instead of being simulated.
+
+    A round that is repeated after a resume may then get different replies.
+    """
+    return not isinstance(sim.population, InProcessPopulation)
+
+
+def find_restart_cause(
+    sim: Simulation, old_version: str, new_version: str, has_checkpoint: bool
+) -> str:
+    """Return why a resumed private run may not repeat its interrupted round exactly; else "".
+
+    Such a run must be restarted with new noise (`restarts.py`).
+
+    Args:
+        sim: The run.
+        old_version: Version of fedlocal that began the run.
+        new_version: Version that resumes the run.
+        has_checkpoint: Whether the interrupted attempt has left a checkpoint, and so its key.
+    """
+    if old_version != new_version:
+        return (
+            f"fedlocal {new_version} may compute it differently from {old_version}, which started"
+            " the run"
+        )
+    if runs_on_flower_nodes(sim):
+        return "other nodes may answer"
+    is_key_lost = isinstance(sim.privacy_key, SecretKey) and not has_checkpoint
+    return "no checkpoint has kept its key" if is_key_lost else ""
+
+
+def describe_refused_restart(cause: str) -> str:
+    """Return why a custom mechanism cannot resume, given the result of `find_restart_cause`."""
+    return (
+        f"a run with privacy repeats the round that was interrupted, and {cause}; the account of a"
+        " custom mechanism cannot count that round twice; run again in another folder"
     )

@@ -13,7 +13,7 @@ from fedlocal.rounds.privacy.accounting import (
     calibrate_noise,
     compute_epsilon_curve,
 )
-from fedlocal.rounds.privacy.tally import ReleaseCounter
+from fedlocal.rounds.privacy.base import ReleaseCounter
 from fedlocal.utils.arrays import FloatArray, IntArray
 
 

@@ -1,19 +1,37 @@
 """Choose, before the first round, what the ranks of a run send each other and when."""
 
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from math import ceil
 from typing import Literal, NamedTuple
 
-from fedlocal.rounds.extensions.base import has_synchronous_rounds, list_overridden_hooks
-from fedlocal.rounds.memory_needs import (
+import numpy as np
+import torch
+
+from fedlocal.rounds.cohorts.cohort import draw_uplink_randomness
+from fedlocal.rounds.cohorts.memory_needs import (
     describe_extension,
     list_client_state_readers,
     list_individual_update_readers,
 )
-from fedlocal.rounds.ranks.message_sizes import measure_rank_message_size
+from fedlocal.rounds.extensions.base import has_synchronous_rounds, list_overridden_hooks
+from fedlocal.rounds.extensions.deadline import DeadlineCutoff, QuorumCutoff
+from fedlocal.rounds.extensions.regions import RegionLinks
+from fedlocal.rounds.messages.packing import (
+    OVERHEAD,
+    count_message_bytes,
+    count_optional_bytes,
+    pack_stacked_messages,
+    unpack_stacked_messages,
+)
 from fedlocal.rounds.round_setup import RoundSetup
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
-from fedlocal.slots.capabilities import SendsStartModel
-from fedlocal.utils.opt_in import find_method_owner_with_mixin
+from fedlocal.slots.capabilities import EncodesMessages, SendsStartModel
+from fedlocal.slots.component import find_custom_components
+from fedlocal.slots.inner.wrappers import get_optimizer_sync_intervals
+from fedlocal.utils.user_code import find_method_owner_with_mixin
+from fedlocal.vectors.trees import Tree, expand, leaves, tree_map
 
 ExchangeForm = Literal["sums", "messages", "states"]
 
@@ -86,3 +104,171 @@ def find_overlap_obstacle(sim: RoundSetup) -> str:
         if list_overridden_hooks(extension, "train", "arrive", "accept"):
             return f"{describe_extension(sim, extension)} may alter or drop uploads"
     return ""
+
+
+class MessageSize(NamedTuple):
+    """The size of one client's compressed update when distributed ranks send it to each other.
+
+    Other uploaded values, such as control variates, are not included.
+
+    Attributes:
+        shortest: Bytes without the fields that the compressor sends only in some rounds.
+        longest: Bytes with all fields.
+        is_packed: Whether the update is packed into the bit widths that its compressor declares;
+            otherwise its tensors are sent as they are.
+        fits_layout: False if packing would shorten the message, but change its values.
+    """
+
+    shortest: int
+    longest: int
+    is_packed: bool
+    fits_layout: bool = True
+
+
+def measure_rank_message_size(sim: RoundSetup) -> MessageSize:
+    """Measure the bytes in which distributed ranks send one client's compressed update.
+
+    This also decides whether updates are bit-packed: only if that shortens them and keeps their
+    values.
+    """
+    sample, _ = sim.messages.upload.sample
+    layout, _ = sim.messages.upload.layout
+    unpacked = sum(tensor.nbytes for tensor in leaves(sample))
+    longest = count_message_bytes(layout, sim.start.dtype) - OVERHEAD
+    shortest = longest - count_optional_bytes(layout, sim.start.dtype)
+    if unpacked <= shortest:
+        return MessageSize(unpacked, unpacked, is_packed=False)
+    if find_custom_components(sim.strategy.uplink) and not _passes_bit_packing_test(sim):
+        return MessageSize(unpacked, unpacked, is_packed=False, fits_layout=False)
+    return MessageSize(shortest, longest, is_packed=True)
+
+
+def try_pack_losslessly(
+    sim: RoundSetup, messages: Tree, num_clients: int
+) -> tuple[bytes, Tree] | None:
+    """Bit-pack the clients' compressed updates, and verify that no value is changed.
+
+    The codes of a diverged update may not fit their fields, and a user's compressor may declare
+    fewer bits than its tensors need.
+
+    Returns:
+        The packed bytes, and the updates as unpacked from these bytes; None if packing fails or
+        changes a value.
+    """
+    layout, _ = sim.messages.upload.layout
+    messages = tree_map(lambda tensor: tensor.cpu(), messages)
+    with suppress(ValueError, TypeError), np.errstate(invalid="ignore"):
+        packed = pack_stacked_messages(messages, layout, sim.start.dtype, num_clients)
+        restored = unpack_messages(sim, memoryview(packed), num_clients)
+        if all(leaves(tree_map(torch.equal, messages, restored))):
+            return packed, restored
+    return None
+
+
+def unpack_messages(sim: RoundSetup, data: memoryview, count: int) -> Tree:
+    """Unpack the bit-packed compressed updates of `count` clients into CPU tensors [count, ...]."""
+    sample, _ = sim.messages.upload.sample
+    layout, _ = sim.messages.upload.layout
+    return unpack_stacked_messages(data, layout, sample, sim.start.dtype, count)
+
+
+def _passes_bit_packing_test(sim: RoundSetup) -> bool:
+    """Return False if bit packing fails on, or alters, a compressed test update; else True.
+
+    This tests the bit widths that a user's compressor declares. If the compressor cannot encode
+    the test update, the test counts as passed, because real updates are verified anyway.
+    """
+    try:
+        message = _compress_test_update(sim)
+    except Exception:
+        # A user's compressor may accept only real updates, whose messages are checked anyway.
+        return True
+    return try_pack_losslessly(sim, message, 1) is not None
+
+
+def _compress_test_update(sim: RoundSetup) -> Tree:
+    """Compress a fixed synthetic update with the run's uplink compressor, to test bit packing.
+
+    The update has both signs and many magnitudes. The result is a batch of one message, [1, ...].
+    """
+    uplink = sim.strategy.uplink
+    update = torch.arange(1, len(sim.start) + 1).sin().to(sim.start)
+    (noise,) = draw_uplink_randomness(sim, 0, np.array([0]))
+    one = update.new_ones(())
+    with sim.watch.trial(reports=False):
+        message, _ = uplink.encode(update, uplink.observe(uplink.init(sim.start), one, one), noise)
+    return expand(message, 1)
+
+
+def describe_simulated_savings(
+    sim: Simulation,
+    exchange: Exchange,
+    state_readers: Sequence[str],
+    keeps_updates_on_device: bool = False,
+) -> str:
+    """Return a notice of the savings that a distributed run only simulates; "" if there are none.
+
+    The reported bytes and simulated time may benefit from features, such as compression, that do
+    not speed up the real communication between the run's processes (ranks).
+
+    Args:
+        sim: The run.
+        exchange: What the ranks send each other, and when.
+        state_readers: Names of the features that force ranks to exchange all client states in every
+            round; the notice lists them too.
+        keeps_updates_on_device: See `Ranks`.
+    """
+    parts = []
+    if savings := [
+        *_list_simulated_byte_savings(sim, exchange, keeps_updates_on_device),
+        *_list_simulated_time_savings(sim, exchange),
+    ]:
+        parts.append(f"these savings exist only on the simulated clock: {', '.join(savings)}")
+    if state_readers:
+        parts.append(f"all client states travel in every round, for {', '.join(state_readers)}")
+    return f"between ranks, {'; '.join(parts)}" if parts else ""
+
+
+def _list_simulated_byte_savings(
+    sim: Simulation, exchange: Exchange, keeps_updates_on_device: bool
+) -> Iterator[str]:
+    """Yield a phrase for each feature that lowers the reported bytes but not the real traffic.
+
+    An example is compression, if the ranks of a distributed run exchange dense sums anyway.
+    """
+    mixing = sim.strategy.mixing
+    size = sim.once(measure_rank_message_size)
+    if not size.fits_layout:
+        yield "bit packing (the uplink's layout does not hold the values of its messages)"
+    elif size.shortest < sim.start.nbytes:
+        if exchange.form == "sums" and keeps_updates_on_device:
+            yield "compression (the GPUs of one host send a dense sum)"
+        elif exchange.form == "sums":
+            yield "compression (ranks send a dense sum, as all messages together may be larger)"
+        elif size.is_packed and (exchange.form == "states" or keeps_updates_on_device):
+            yield "bit packing (messages travel as tensors)"
+    elif sim.messages.can_send_deltas:
+        yield "the compressed broadcast (ranks exchange only updates)"
+    if isinstance(mixing, EncodesMessages) or mixing.polls:
+        yield f"the smaller traffic of mixing={type(mixing).__name__} (ranks send whole updates)"
+    if get_optimizer_sync_intervals(sim.strategy.inner):
+        yield "rarer averaging of optimizer states (they travel in every round)"
+    if sim.find(RegionLinks):
+        yield "regions (all ranks exchange updates in every round)"
+    elif has_synchronous_rounds(sim) and (links := mixing.links(0, len(sim.clients))) is not None:
+        if links.sum() < len(sim.clients) * (len(sim.clients) - 1):
+            yield "having few or no neighbors (every rank receives all updates)"
+
+
+def _list_simulated_time_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
+    """Yield a phrase for each feature that lowers the simulated time but not the real time.
+
+    An example is a deadline for stragglers, since a distributed round waits for all ranks anyway.
+    """
+    if not has_synchronous_rounds(sim):
+        yield "asynchrony (ranks follow the simulated order of arrivals)"
+    is_overlapped = sim.strategy.timing is Timing.OVERLAPPED or sim.strategy.delay
+    if is_overlapped and not exchange.overlaps:
+        yield f"overlap ({find_overlap_obstacle(sim) or 'updates travel with the states'})"
+    if sim.find(DeadlineCutoff) or sim.find(QuorumCutoff):
+        yield "not waiting for stragglers (a round waits for all ranks)"

@@ -4,17 +4,20 @@ All ranks must call the methods that communicate, and in the same order.
 """
 
 import pickle
+import zlib
 from abc import ABC
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import count
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from fedlocal.rounds.ranks.agreement import AgreementCheck
+from fedlocal.objective.network.frozen import compute_tensor_checksum
 from fedlocal.rounds.ranks.transfers import (
     SENT_BYTES,
     reraise_as_rank_error,
@@ -28,6 +31,10 @@ from fedlocal.vectors.trees import Tree, leaves, unflatten_like
 
 # Bytes of the largest number; each tensor in a payload begins at a multiple.
 _ALIGNMENT = 16
+
+# Numbers the checks of each process group. The number enters the tag, so that the unfinished
+# transfers of a failed run do not meet those of a new run.
+_CHECK_NUMBERS = WeakKeyDictionary[Any, Iterator[int]]()
 
 
 @reraise_as_rank_error()
@@ -284,3 +291,63 @@ def _split_into_typed_views(
     for part, tensor in zip(parts, tensors, strict=True):
         values = part.view(tensor.dtype)[: num_rows * tensor[0].numel()]
         yield values.view(num_rows, *tensor.shape[1:])
+
+
+class AgreementCheck:
+    """The comparison of the ranks' models and cohorts; all ranks must create it together.
+
+    Attributes:
+        tag: The tag for transfers that start before `confirm`. Ranks that disagree have different
+            tags, because gloo aborts a process that receives more bytes than it expects.
+    """
+
+    def __init__(self, models: Tensor, clients: IntArray) -> None:
+        """Start to send the checksums of this rank."""
+        cohort_checksum = zlib.crc32(clients.astype(np.int64).tobytes())
+        checksums = [compute_tensor_checksum(models), models.nbytes, cohort_checksum]
+        number = next(_CHECK_NUMBERS.setdefault(dist.group.WORLD, count()))
+        # A tag has 31 bits.
+        self.tag = zlib.crc32(f"{number} {checksums}".encode()) >> 1
+        self._wait = start_gathering_numbers(checksums)
+        self._checksums_by_rank: list[list[int]] = []
+
+    def confirm(self) -> None:
+        """Wait for the checksums of all ranks, and raise RuntimeError if they differ."""
+        self._checksums_by_rank = self._checksums_by_rank or self._wait()
+        for rank, checksums in enumerate(self._checksums_by_rank):
+            if checksums != self._checksums_by_rank[0]:
+                raise RuntimeError(
+                    f"rank {rank} computes a different model from rank 0; all processes need"
+                    " the same configuration, versions and kind of processor"
+                )
+
+
+class RoundFlags:
+    """Gives every rank the maximum of each flag over the ranks.
+
+    All ranks must add the same flags in the same order, and call `send` and `receive` together.
+    """
+
+    def __init__(self) -> None:
+        self._readers: list[Callable[[], int]] = []
+        self._maxima: list[int] = []
+        self._wait: Callable[[], list[int]] | None = None
+
+    def add(self, read_local_value: Callable[[], int]) -> Callable[[], int]:
+        """Add a flag; return a function that gives its maximum at the latest `receive`."""
+        index = len(self._readers)
+        self._readers.append(read_local_value)
+        return lambda: self._maxima[index]
+
+    def send(self, ranks: Ranks) -> None:
+        """Read the flags of this rank, and start their transfer."""
+        self._wait = self._start_transfer(ranks)
+
+    def receive(self, ranks: Ranks) -> None:
+        """Wait for the flags that were sent; without a `send`, exchange them now."""
+        wait = self._wait or self._start_transfer(ranks)
+        self._wait = None
+        self._maxima = wait()
+
+    def _start_transfer(self, ranks: Ranks) -> Callable[[], list[int]]:
+        return ranks.start_max([read() for read in self._readers])

@@ -7,20 +7,40 @@ from typing import cast
 import numpy as np
 from torch import Tensor
 
-from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.cohort import restrict_plan_members
+from fedlocal.rounds.cohorts.client_table import ClientTable
+from fedlocal.rounds.cohorts.cohort import restrict_plan_members
+from fedlocal.rounds.cohorts.population import InProcessPopulation, build_broadcast_receivers
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, plan_evaluation
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.population import InProcessPopulation, build_broadcast_receivers
-from fedlocal.rounds.ranks.flags import RoundFlags
-from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks
-from fedlocal.rounds.ranks.previous_sums import PreviousSums
+from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks, RoundFlags
 from fedlocal.rounds.ranks.tables import PartialTable
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.vectors.lazy_rows import LazyRows
+from fedlocal.vectors.rows import LazyRows
 from fedlocal.vectors.trees import Tree
+
+
+@dataclass
+class PreviousSums:
+    """The sums of the latest round, which are the same on every rank.
+
+    Attributes:
+        count: The number of weighted sums for each kind of uploaded vector; None at the start.
+        read_indices: For each kind, the indices of the sums that the server has read.
+    """
+
+    count: int | None = None
+    read_indices: list[set[int]] = field(default_factory=list)
+
+    def confirm_new_count(self, ranks: Ranks, count: int) -> None:
+        """Confirm that the ranks agree, unless this one has as many sums as in the latest round.
+
+        A sum has no tag, and gloo aborts a process whose sum meets one of another size.
+        """
+        if count != self.count:
+            ranks.confirm_agreement()
+        self.count = count
 
 
 @dataclass(frozen=True)

@@ -4,23 +4,29 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedlocal.rounds.batch_positions import get_consumed_batch_counts
-from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.cohort import build_cohort_work, restrict_plan_members
-from fedlocal.rounds.memory_needs import list_individual_update_readers
-from fedlocal.rounds.population import build_broadcast_receivers
-from fedlocal.rounds.ranks.early_messages import encode_before_training
+from fedlocal.rounds.cohorts.client_table import ClientTable
+from fedlocal.rounds.cohorts.cohort import (
+    build_cohort_work,
+    get_consumed_batch_counts,
+    restrict_plan_members,
+)
+from fedlocal.rounds.cohorts.memory_needs import list_individual_update_readers
+from fedlocal.rounds.cohorts.population import build_broadcast_receivers
+from fedlocal.rounds.cohorts.streaming import UploadSums, create_state_buffer_pool, train_groups
 from fedlocal.rounds.ranks.exchange import Exchange, choose_rank_exchange
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.ranks.tables import PartialTable, replicate_states
-from fedlocal.rounds.ranks.uploads import AllGatherExchanger, AllReduceExchanger, UploadExchanger
+from fedlocal.rounds.ranks.uploads import (
+    AllGatherExchanger,
+    AllReduceExchanger,
+    UploadExchanger,
+    encode_before_training,
+)
 from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.streaming import create_state_buffer_pool, train_groups
-from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.shared_rows import unwrap_shared_rows
+from fedlocal.vectors.rows import unwrap_shared_rows
 from fedlocal.vectors.trees import Tree
 
 

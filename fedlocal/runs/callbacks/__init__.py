@@ -2,7 +2,7 @@
 
 from fedlocal.runs.callbacks.base import Callback, Callbacks, OnRound, Snapshot, check_callbacks
 from fedlocal.runs.callbacks.checkpoints import Checkpoints, StopAtSignal
-from fedlocal.runs.callbacks.metrics_file import MetricsFile
+from fedlocal.runs.callbacks.progress_bar import MetricsFile
 
 __all__ = [
     "Callback",

@@ -11,9 +11,9 @@ from torch import nn
 
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress, expand_deduplicated_tensors, is_finished
+from fedlocal.runs.loop import Trainer
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.sites import fetch_remote_client_params
-from fedlocal.runs.trainer import Trainer
+from fedlocal.runs.results.summary import fetch_remote_client_params
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

@@ -1,4 +1,4 @@
-"""Callback that saves checkpoints, and one that ends a run at a signal."""
+"""Callbacks that save checkpoints and end a run at a signal, in one process or on several ranks."""
 
 from collections.abc import Sequence
 from functools import cached_property
@@ -7,11 +7,12 @@ from time import monotonic
 
 from fedlocal.rounds.goal import find_budget
 from fedlocal.runs.callbacks.base import Callback, Snapshot
-from fedlocal.runs.checkpoints.checkpoint import Checkpoint, Checkpointing, save_checkpoint
+from fedlocal.runs.checkpoints.checkpoint import Checkpoint, Checkpointing, Journal, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.checkpoints.journal import Journal
-from fedlocal.runs.trainer import Trainer
-from fedlocal.utils.interrupt import Interrupted
+from fedlocal.runs.loop import Trainer
+from fedlocal.runs.ranks import RankTrainer
+from fedlocal.utils.files.run_layout import CHECKPOINT
+from fedlocal.utils.machine.interrupt import Interrupted
 
 MAX_SECONDS_WITHOUT_CHECKPOINT = 600
 
@@ -99,3 +100,55 @@ class StopAtSignal(Callback):
         if self._pending_signals:
             place = f"after round {run.round} of {run.rounds}"
             raise Interrupted(place, self._folder, self._pending_signals[0])
+
+
+class RankCheckpoints(Callback):
+    """Callback that saves the checkpoints of a distributed run, in place of `Checkpoints`.
+
+    A checkpoint needs the states of all ranks, so a signal to any rank stops all of them after the
+    same round. Signals travel with the updates: one that arrives later counts for the next round.
+
+    Attributes:
+        signals: The signal that any rank has received, for `StopAtSignal`; empty if none has.
+    """
+
+    def __init__(
+        self,
+        trainer: RankTrainer,
+        folder: Path | None,
+        schedule: Checkpointing,
+        pending_signals: Sequence[int],
+    ) -> None:
+        """Save to the run's `folder`, which is None on all ranks but rank 0."""
+        self._trainer = trainer
+        self._folder = folder
+        self.signals: list[int] = []
+        self._next_round = 1
+        has_folder = folder is not None
+        flags = trainer.flags
+        self._get_signal = flags.add(lambda: pending_signals[0] if pending_signals else 0)
+        self._has_folder = flags.add(lambda: has_folder)
+        self._has_schedule = flags.add(lambda: has_folder and bool(schedule.every))
+        # Only rank 0 reads its time, and the flag carries its decision to the others.
+        self._timer = CheckpointTimer(schedule)
+        self._is_due = flags.add(lambda: has_folder and self._timer.is_due(self._next_round))
+
+    def on_start(self, run: Snapshot) -> None:
+        self._next_round = run.round + 1
+
+    def on_round(self, run: Snapshot) -> None:
+        """Save a checkpoint if one is due, or if any rank had a signal."""
+        self._next_round = run.round + 1
+        signal = self._get_signal()
+        saves_end = self._has_schedule() and has_ended_with_budget(run)
+        if self._is_due() or saves_end or signal:
+            self.save(run)
+        if signal:
+            self.signals.append(signal)
+
+    def save(self, run: Snapshot) -> None:
+        """Write a checkpoint now, if the run has a folder; all ranks must call this together."""
+        if self._has_folder():
+            checkpoint_folder = None if self._folder is None else self._folder / CHECKPOINT
+            self._trainer.save(run.compact_progress, checkpoint_folder)
+            self._timer.restart()

@@ -6,13 +6,13 @@ from math import isfinite
 from typing import NamedTuple
 
 from fedlocal.rounds.clock.arrivals import StoredClock
-from fedlocal.rounds.cost_budget import CostBudget
 from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal.rounds.goal import CostBudget
 from fedlocal.rounds.metrics import EPSILON, Row, has_diverged_or_hit_limit
 from fedlocal.rounds.progress import has_wrong_best_round
 from fedlocal.runs.callbacks.base import Callback, OnRound, Snapshot
-from fedlocal.runs.slot_trainer import SlotTrainer
-from fedlocal.runs.trainer import Trainer
+from fedlocal.runs.loop import Trainer
+from fedlocal.runs.trainers import SlotTrainer
 from fedlocal.runtime.changed_values import StaleTraceDetector
 from fedlocal.slots.stability_notes import (
     advise_on_divergence,

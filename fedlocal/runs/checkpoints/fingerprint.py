@@ -12,10 +12,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_windows
-from fedlocal.data.windows.scan_cache import load_or_compute_scan
+from fedlocal.data.windows.window_source import load_or_compute_scan
 from fedlocal.objective.network.frozen import get_sparse_indices_and_values, split_into_blocks
 from fedlocal.utils.source_code import list_uncommitted_sources, strip_source_hash
 

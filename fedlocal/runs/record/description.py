@@ -1,28 +1,39 @@
 """List what determines the results of a prepared run, and create its record and its digest."""
 
-from collections.abc import Collection
+import hashlib
+from collections.abc import Collection, Sequence
 from dataclasses import fields
 from hashlib import sha256
 from typing import Any
 from weakref import WeakKeyDictionary
 
+import numpy as np
+import torch
 from torch import Tensor
 
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.clients.loaders import LoaderClients
+from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.methods.method import Method
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.migrations.checkpoints import migrate_data_digest
 from fedlocal.objective.network.upcasting import UpcastingForward
+from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.extensions.attack import ByzantineAttack
-from fedlocal.rounds.extensions.availability import AvailabilityFilter
+from fedlocal.rounds.extensions.availability import AvailabilityFilter, Failures
+from fedlocal.rounds.extensions.columns import Diagnostics
 from fedlocal.rounds.extensions.deadline import DeadlineCutoff
-from fedlocal.rounds.extensions.diagnostics import Diagnostics
-from fedlocal.rounds.extensions.faults import Failures
 from fedlocal.rounds.extensions.guard import GuardExtension
 from fedlocal.rounds.extensions.order import list_custom_extensions
+from fedlocal.rounds.extensions.server_training import ServerTraining
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.fingerprint import (
+    Identity,
+    compute_crc32,
+    digest_array_contents,
+    digest_data_and_partition,
+)
 from fedlocal.runs.record.code import digest_user_code
-from fedlocal.runs.record.data import digest_run_data
-from fedlocal.runs.record.layers import NetworkDescription
 from fedlocal.runs.record.names import get_full_name, get_module_name
 from fedlocal.runs.record.record import (
     ATTRIBUTE_PREFIX,
@@ -30,8 +41,9 @@ from fedlocal.runs.record.record import (
     RunRecord,
     digest_text,
 )
-from fedlocal.runs.record.values import SettingsFlattener
+from fedlocal.runs.record.values import NetworkDescription, SettingsFlattener
 from fedlocal.slots.component import Component
+from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.source_code import get_version_with_source_hash
 from fedlocal.utils.user_code import get_top_level_package
 
@@ -42,6 +54,8 @@ _EXTENSIONS = {
     "guard": GuardExtension,
     "availability": AvailabilityFilter,
 }
+
+_digests = WeakKeyDictionary[AnySimulation, str]()
 
 
 def create_run_record(
@@ -213,3 +227,108 @@ def _get_method_local_settings(sim: MethodSimulation) -> dict[str, Any]:
         "loader_batch_sizes": sizes,
         **{name: getattr(sim.protocol, name) for name in protocol_names},
     }
+
+
+def digest_run_data(sim: AnySimulation) -> str:
+    """Return the digest of a run's examples and their partition among the clients.
+
+    The first call reads all examples, except token files and streamed inputs.
+    """
+    if sim not in _digests:
+        if isinstance(sim, MethodSimulation):
+            _digests[sim] = _digest_method_data(sim)
+        else:
+            _digests[sim] = digest_strategy_data(sim, use_token_fingerprints=True)
+    return _digests[sim]
+
+
+def compute_data_checksum(sim: Simulation) -> int:
+    """Return a checksum of the data of `digest_run_data`, which is quicker and is never stored."""
+    return compute_crc32(_list_data_arrays(sim), sim.clients)
+
+
+def digest_strategy_data(sim: Simulation, use_token_fingerprints: bool) -> str:
+    """Return the digest of all datasets and of the client partition of a `Strategy`'s run.
+
+    With `use_token_fingerprints`, token files enter through their known fingerprints, instead of by
+    hashing every training sequence in them.
+    """
+    digest = digest_data_and_partition(_list_data_arrays(sim), sim.clients, use_token_fingerprints)
+    return digest + _digest_streamed_split(sim.clients, [len(x.y) for x in _list_server_sets(sim)])
+
+
+def _list_server_sets(sim: Simulation) -> list[Examples]:
+    """Return the server's examples for tests, validation and training, where it has them."""
+    server = sim.find(ServerTraining)
+    sets = [sim.test, sim.validation, None if server is None else server.root]
+    return [examples for examples in sets if examples is not None]
+
+
+def _list_data_arrays(sim: Simulation) -> list[Tensor | IntArray]:
+    """Return the arrays of all datasets, beginning with the clients' inputs and targets."""
+    clients = sim.clients
+    # Examples on other machines are placeholders; only their number is known here.
+    arrays: list[Tensor | IntArray] = [] if clients.here is not None else [clients.x, clients.y]
+    arrays += [tensor for examples in _list_server_sets(sim) for tensor in examples]
+    if sim.client_test is not None and clients.here is None:
+        x, y, rows = sim.client_test
+        arrays += [x, y, *rows]
+    return arrays
+
+
+def _digest_method_data(sim: MethodSimulation) -> str:
+    """Return the digest of all datasets and of the client partition of a `Method`'s run."""
+    sets = {name: dataset for name in ("test", "validation") if (dataset := getattr(sim, name))}
+    sources = {name: dataset.source for name, dataset in sets.items()}
+    rows = ()
+    if sim.client_test is not None and sim.clients.here is None:
+        role = "clients" if sim.client_test_source is sim.data.source else "client_test"
+        sources[role] = sim.client_test_source
+        rows = sim.client_test.rows
+    # Examples on other machines are placeholders; only their number is known here.
+    source = sim.data.source
+    examples = digest_array_contents(source.x, source.y) if sim.clients.here is None else ""
+    data = (
+        f"{examples} {digest_data_and_partition([], sim.clients, use_file_fingerprints=False)}",
+        [digest_array_contents(dataset.x, dataset.y) for dataset in sources.values()],
+        digest_array_contents(*rows),
+        digest_array_contents(sim.public) if isinstance(sim.public, Tensor) else None,
+    )
+    sizes = [len(dataset.rows) for dataset in sets.values()]
+    split_digest = _digest_streamed_split(sim.clients, sizes)
+    return hashlib.sha256(repr(data).encode()).hexdigest() + split_digest
+
+
+def _digest_streamed_split(clients: Clients, other_sizes: Sequence[int]) -> str:
+    """Return a suffix for the digest of streamed data, from targets, sizes and partition; or "".
+
+    It leaves out the inputs, so it stays the same when a damaged file is repaired.
+    """
+    if not isinstance(clients.x, StreamedInputs):
+        return ""
+    arrays = [clients.y, np.array(other_sizes)]
+    return f" {digest_data_and_partition(arrays, clients, use_file_fingerprints=False)}"
+
+
+def compute_run_identity(sim: AnySimulation) -> Identity:
+    """Return the digests of a run's settings and data."""
+    return Identity(
+        run=digest_settings_and_model(sim),
+        data=digest_run_data(sim),
+        threads=torch.get_num_threads(),
+        version=get_version_with_source_hash(),
+    )
+
+
+def update_data_digest(saved: Identity, sim: AnySimulation) -> Identity:
+    """Return a checkpoint's identity with its digest of the data in the present scheme."""
+    data = migrate_data_digest(
+        saved.data,
+        saved.version,
+        present=digest_run_data(sim),
+        is_lazy_method=isinstance(sim, MethodSimulation) and bool(sim.origin.lazy),
+        digest_all_windows=lambda: (
+            "" if isinstance(sim, MethodSimulation) else digest_strategy_data(sim, False)
+        ),
+    )
+    return saved._replace(data=data)

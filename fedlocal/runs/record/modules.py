@@ -8,8 +8,7 @@ from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
 
-from fedlocal.runs.record.comparison import Edits, compare_common_keys
-from fedlocal.runs.record.record import digest_text
+from fedlocal.runs.record.record import Edits, compare_common_keys, digest_text
 from fedlocal.runs.record.syntax import (
     WILDCARD_SUFFIX,
     read_module_source,

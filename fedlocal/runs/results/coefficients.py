@@ -12,9 +12,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.data.terms import MISSING, Term
 from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.files.run_layout import COEFFICIENTS
 from fedlocal.utils.logistic_fit import (
     LikelihoodSums,
     LogisticFit,
@@ -22,7 +23,6 @@ from fedlocal.utils.logistic_fit import (
     compute_residuals,
     fit_logistic_by_newton,
 )
-from fedlocal.utils.run_layout import COEFFICIENTS
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

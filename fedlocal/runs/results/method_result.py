@@ -1,37 +1,48 @@
 """The result of a `fedlocal.Method`'s run, whose models need not share one architecture."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
+from weakref import WeakSet
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from fedlocal.data.clients.batch_sizes import find_smallest_batch_size
+from fedlocal.data.clients.batches import find_smallest_batch_size
 from fedlocal.methods.clients import LocalClients
 from fedlocal.methods.evaluation import is_higher_better
+from fedlocal.methods.method import overrides_hook
+from fedlocal.methods.optimizers import ClientOptimizer, find_active_lr_schedule
 from fedlocal.methods.server import ServerRunner
-from fedlocal.methods.setup_objects import SetupObjectIndex
 from fedlocal.methods.simulation import MethodSimulation, MethodState
-from fedlocal.objective.network.quantized import make_quantized_memo
-from fedlocal.rounds.directions import DIRECTIONS_KEY, select_direction_overrides
+from fedlocal.methods.state.setup_objects import SetupObjectIndex
+from fedlocal.objective.network.frozen import make_quantized_memo
+from fedlocal.rounds.evaluations.columns import DIRECTIONS_KEY, select_direction_overrides
 from fedlocal.rounds.goal import summarize_budget
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
-from fedlocal.runs.results.method_files import export_method_models, save_method_models
+from fedlocal.runs.results.model_files import should_save_adapter_only
+from fedlocal.runs.results.pretrained import CLIENTS_FOLDER, save_pretrained
 from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.runs.results.result_folder import save_ledger_and_client_scores
-from fedlocal.runs.results.sites import get_client_sites
-from fedlocal.runs.results.training_protocol import describe_optimization_settings
+from fedlocal.runs.results.summary import describe_optimization_settings, get_client_sites
+from fedlocal.utils.files.run_layout import ADAPTER, CLIENT_MODELS, MODEL, insert_before_extension
+from fedlocal.utils.files.writing import delete_file, delete_folder
 from fedlocal.utils.run_warnings import get_warning_log
 
 # Returns a client's model and state, which the next call may overwrite.
 LoadClient = Callable[[int], tuple[nn.Module, dict[Any, Any]]]
+
+# The settings of a group that are compared, besides its learning rate.
+_SETTINGS = ("weight_decay", "momentum", "nesterov", "dampening", "betas", "eps")
 
 
 @dataclass(frozen=True, eq=False)
@@ -285,3 +296,134 @@ def _list_client_scores(sim: MethodSimulation, state: MethodState) -> tuple[dict
         }
         for client, score in scores
     )
+
+
+def save_method_models(
+    model: nn.Module | None,
+    client_models: Iterable[nn.Module],
+    folder: Path,
+    suffix: str,
+    adapter_only: bool = False,
+) -> None:
+    """Write the global model, if there is one, and each client's personalized model.
+
+    `suffix` is added to the file and folder names: "" for the last round, ".best" for the best.
+    `adapter_only` asks for only the peft adapters of each model.
+    """
+    model_file = folder / insert_before_extension(MODEL, suffix)
+    delete_file(model_file)
+    if model is not None:
+        _save_weights_or_adapters(model, model_file, folder / f"{ADAPTER}{suffix}", adapter_only)
+    clients_folder = folder / insert_before_extension(CLIENT_MODELS, suffix)
+    delete_folder(clients_folder)
+    for client, client_model in enumerate(client_models):
+        clients_folder.mkdir(exist_ok=True)
+        client_file = get_client_model_path(folder, client, suffix)
+        _save_weights_or_adapters(
+            client_model, client_file, clients_folder / str(client), adapter_only
+        )
+
+
+def get_client_model_path(folder: Path, client: int, suffix: str = "") -> Path:
+    """Return the path of a client's model in a run folder; `suffix` is "" or ".best"."""
+    return folder / insert_before_extension(CLIENT_MODELS, suffix) / f"{client}.safetensors"
+
+
+def export_method_models(
+    model: nn.Module | None, client_models: Iterable[nn.Module], folder: Path
+) -> Path:
+    """Export a `Method`'s models in peft or Transformers format, and return `folder`.
+
+    The global `model`, if any, goes into `folder`, and each client's model into `clients/ID`.
+    """
+    if model is not None:
+        _export_model(model, folder)
+    for client, client_model in enumerate(client_models):
+        _export_model(client_model, folder / CLIENTS_FOLDER / str(client))
+    return folder
+
+
+def list_trainable_param_names(model: nn.Module) -> list[str]:
+    """Return the names of the parameters that are not frozen."""
+    return [name for name, param in model.named_parameters() if param.requires_grad]
+
+
+def _save_weights_or_adapters(
+    model: nn.Module, file: Path, adapter_folder: Path, adapter_only: bool
+) -> None:
+    """Write a model's tensors to `file`, or only its peft adapters to `adapter_folder`.
+
+    Only the adapters are written if the base model can be reloaded by name, or if that is
+    requested, as by `adapter_only`, and loses no trained tensor.
+    """
+    statistics = [name for name, _ in model.named_buffers() if name.endswith("running_mean")]
+    trained = list_trainable_param_names(model) + statistics
+    if should_save_adapter_only(model, trained, adapter_only):
+        save_pretrained(model, trained, changes={}, folder=adapter_folder, omits_base=True)
+    else:
+        save_tensors({k: v for k, v in model.state_dict().items() if isinstance(v, Tensor)}, file)
+
+
+def _export_model(model: nn.Module, folder: Path) -> None:
+    """Write one model in the format of peft or Transformers."""
+    save_pretrained(model, list_trainable_param_names(model), changes={}, folder=folder)
+
+
+class ParameterGroupRecorder:
+    """Records the optimizer parameter groups of a custom `Method.train`, for the run's summary.
+
+    Each client optimizer in this process is inspected at its first step of a round.
+
+    Attributes:
+        groups: A text such as "lr x 0.1" for each group that overrides its optimizer's defaults;
+            None until a step has been seen. Only the latest round with a step counts, so that a
+            resumed run has the same summary.
+    """
+
+    def __init__(self, sim: MethodSimulation) -> None:
+        self._sim = sim
+        self.groups: list[str] | None = None
+
+    @contextmanager
+    def observe_round(self) -> Iterator[None]:
+        """Record the parameter groups used in the enclosed round, if `train` is overridden."""
+        if not overrides_hook(self._sim.method, "train"):
+            yield
+            return
+        seen = WeakSet[Optimizer]()
+        descriptions = set[str]()
+
+        def read_groups(optimizer: Optimizer, *_: Any) -> None:
+            # Only a client's hook has a schedule; the server may have an optimizer too.
+            if find_active_lr_schedule() is not None and optimizer not in seen:
+                seen.add(optimizer)
+                descriptions.update(_describe_param_groups(optimizer))
+
+        with register_optimizer_step_pre_hook(read_groups):
+            yield
+        if descriptions:
+            self.groups = sorted(descriptions - {""})
+
+
+def _describe_param_groups(optimizer: Optimizer) -> list[str]:
+    """Describe how each parameter group differs from the optimizer's defaults; "" if equal."""
+    if len(optimizer.param_groups) == 1 and not isinstance(optimizer, ClientOptimizer):
+        return [""]
+    return [
+        " ".join(_list_group_overrides(group, optimizer.defaults))
+        for group in optimizer.param_groups
+    ]
+
+
+def _list_group_overrides(group: Mapping[str, Any], defaults: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a text such as "lr x 0.1" for each default that a parameter group overrides."""
+    # The run's schedule keeps `lr_factor`, and torch's schedulers keep `initial_lr`.
+    factor = group.get("lr_factor")
+    lr = group.get("initial_lr", group.get("lr"))
+    if factor is None and lr is not None and defaults.get("lr"):
+        factor = float(lr) / float(defaults["lr"])
+    if factor is not None and factor != 1:
+        yield f"lr x {factor:.4g}"
+    for key in _SETTINGS:
+        if key in defaults and group.get(key) != defaults[key]:
+            yield f"{key}={group.get(key)}".removesuffix(".0")

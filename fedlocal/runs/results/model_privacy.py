@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 from safetensors import safe_open
 
 from fedlocal.migrations import FORMAT, upgrade
-from fedlocal.utils.reading import wrap_parse_errors
-from fedlocal.utils.run_layout import REQUESTED_STEPS
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.run_layout import REQUESTED_STEPS
 
 METADATA_KEYS = ("fedlocal_epsilon", "fedlocal_delta")
 _CAVEAT_KEY = "fedlocal_caveat"

@@ -7,8 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.checksums import verify_checksum
-from fedlocal.utils.reading import wrap_parse_errors
+from fedlocal.utils.files.checksums import verify_checksum
+from fedlocal.utils.files.reading import wrap_parse_errors
 
 # Placeholder for the predictions of a model that the run does not have.
 NO_CLASS = -1

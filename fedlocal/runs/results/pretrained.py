@@ -12,8 +12,12 @@ from torch import Tensor, nn
 from fedlocal.models.causal import CausalLM
 from fedlocal.objective.network.model import copy_sharing_tensors
 from fedlocal.runs.results.model_privacy import Guarantee, write_dp_guarantee
-from fedlocal.utils.atomic import DRAFT_PREFIX, reset_file_permissions
-from fedlocal.utils.busy_files import delete_folder, replace_file
+from fedlocal.utils.files.writing import (
+    DRAFT_PREFIX,
+    delete_folder,
+    replace_file,
+    reset_file_permissions,
+)
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import ParamSpec
 

@@ -1,5 +1,12 @@
-"""The result of a run."""
+"""The result of a run.
 
+Copy a result's frozen parameters lazily, when the user asks for a model.
+
+A run may share its frozen parameters with the model that it was given. Users change a trained model
+in place, for example by merging its adapters, and that must reach no other model.
+"""
+
+from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -9,54 +16,113 @@ from torch import Tensor, nn
 
 from fedlocal.objective import Layout
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.directions import DIRECTIONS_KEY
+from fedlocal.objective.network.frozen import (
+    compute_frozen_checksums,
+    copy_sharing_frozen,
+    count_frozen_bytes,
+    find_changed_frozen_parameter,
+    find_shareable_frozen_parameters,
+    has_memory_to_copy,
+)
+from fedlocal.rounds.client.client import zero_fill_optimizer_states
+from fedlocal.rounds.cohorts.client_table import ClientTable
+from fedlocal.rounds.evaluations.columns import DIRECTIONS_KEY, select_direction_overrides
+from fedlocal.rounds.evaluations.state_scores import get_evaluation_column_directions
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.optimizer_reset import zero_fill_optimizer_states
+from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.record.record import RunRecord, save_record
-from fedlocal.runs.results.model_files import export_pretrained, save_models
+from fedlocal.runs.results.client_models import (
+    Separate,
+    TrainedModels,
+    copy_model_with_params,
+    fine_tune_model_copy,
+)
+from fedlocal.runs.results.model_files import (
+    export_pretrained,
+    save_models,
+    warn_of_stale_scores,
+    warn_of_unsaved_broadcast_model,
+    warn_of_unsaved_personal_parts,
+)
 from fedlocal.runs.results.model_privacy import get_dp_guarantee
-from fedlocal.runs.results.personalized_models import copy_model_with_params, fine_tune_model_copy
 from fedlocal.runs.results.result_files import find_latest_metric_value
 from fedlocal.runs.results.result_folder import (
     prepare_result_folder,
     save_ledger_and_client_scores,
     save_metrics_and_summary,
 )
-from fedlocal.runs.results.save_warnings import (
-    warn_of_stale_scores,
-    warn_of_unsaved_broadcast_model,
-    warn_of_unsaved_personal_parts,
-)
-from fedlocal.runs.results.shared_model import (
-    DeferredModelCopy,
-    resolve_deferred_model_copy,
-    unshare_frozen_parameters,
-)
-from fedlocal.runs.results.summary_metrics import (
-    find_higher_is_better_flags,
-    format_last_metrics,
-    summarize_best_round,
-    summarize_latest_evaluation,
-)
-from fedlocal.runs.results.trained_models import Separate, TrainedModels
 from fedlocal.runs.warnings_file import write_warnings
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.device import get_gpu_name
+from fedlocal.utils.machine.device import get_gpu_name
 from fedlocal.utils.run_warnings import WarningLog, collect_warnings, get_logger
-from fedlocal.vectors.lazy_rows import LazyAttribute, materialize_rows
-from fedlocal.vectors.shared_rows import materialize_shared_rows
+from fedlocal.vectors.rows import LazyAttribute, materialize_rows, materialize_shared_rows
 from fedlocal.vectors.trees import Tree, is_absent, is_present
 
 if TYPE_CHECKING:
     import pandas as pd
 
 log = get_logger(__name__)
+
+# Metrics of the last row that a result prints.
+REPR_METRICS = (
+    "local_loss", "train_loss", "test_loss", "test_accuracy", "test_r2", CLIENT_ACCURACY,
+    "uplink_bytes", "downlink_bytes", "sim_seconds",
+)  # fmt: skip
+_SCORE_PREFIXES = ("test_", "validation_", "client_", "global_client_")
+
+
+class DeferredModelCopy:
+    """A trained model that shares the memory of its frozen parameters with the initial model.
+
+    A `Result` holds this wrapper, and copies those parameters only when `result.model` is read.
+
+    Attributes:
+        module: The trained model, which must not be modified.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        self._checksums = compute_frozen_checksums(module)
+
+    def check_frozen_unchanged(self) -> None:
+        """Raise RuntimeError if a frozen parameter has changed since the run."""
+        if name := find_changed_frozen_parameter(self.module, self._checksums):
+            raise RuntimeError(
+                f"the frozen parameter {name}, which this result shares with the initial model, has"
+                " changed since the run; read result.model before you change the initial model, or"
+                " give simulate a copy.deepcopy of it"
+            )
+
+
+def resolve_deferred_model_copy(model: nn.Module | DeferredModelCopy) -> nn.Module:
+    """Return a result's model as a plain module, with copies of any shared frozen parameters."""
+    if not isinstance(model, DeferredModelCopy):
+        return model
+    model.check_frozen_unchanged()
+    return unshare_frozen_parameters(model.module)
+
+
+def unshare_frozen_parameters(model: nn.Module) -> nn.Module:
+    """Return a deep copy of a model, so that no other model shares its frozen parameters.
+
+    A model without frozen parameters is returned as it is. If memory is short, the copy still
+    shares them, and a warning says so.
+    """
+    if not (frozen := find_shareable_frozen_parameters(model)):
+        return model
+    if has_memory_to_copy(frozen.values()):
+        return deepcopy(model)
+    log.warning(
+        "the memory is too small for another %.3g GB of frozen parameters, so this model shares"
+        " them with the run's other models; a change in place, such as peft's merge_and_unload(),"
+        " changes all of these models",
+        count_frozen_bytes(model) / 1e9,
+    )
+    return copy_sharing_frozen(model)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -396,3 +462,58 @@ def get_averaged_buffers(result: Result) -> Tree:
 Result.model = LazyAttribute("model", resolve_deferred_model_copy)  # type: ignore[assignment]
 Result.client_params = LazyAttribute("client_params", materialize_rows)  # type: ignore[assignment]
 Result.server_state = LazyAttribute("server_state", materialize_shared_rows)  # type: ignore[assignment]
+
+
+def find_higher_is_better_flags(sim: Simulation | None, history: list[Row]) -> dict[str, bool]:
+    """Return whether higher is better, by metric column, as the run's metrics declare it.
+
+    Columns are omitted if their direction can be inferred from their name, as for "test_loss".
+    """
+    if sim is None:
+        return {}
+    # Only the history knows the columns of a `ModelMetric`.
+    score_columns = (
+        column for row in history[-1:] for column in row if column.startswith(_SCORE_PREFIXES)
+    )
+    directions = {column: sim.metrics.find_direction(column) for column in score_columns}
+    # The metric's direction does not apply to its count or its standard deviation over clients.
+    columns = (directions | get_evaluation_column_directions(sim)).items()
+    return select_direction_overrides(
+        {name: is_maximized for name, is_maximized in columns if not name.endswith(("_n", "_std"))}
+    )
+
+
+def summarize_best_round(row: Row) -> dict[str, Any]:
+    """Return the summary's entries for the best round, given that round's metrics."""
+    columns = [
+        key for key in row if key.startswith(("test_", "validation_")) or key == CLIENT_ACCURACY
+    ]
+    return {"best_round": row["round"]} | {f"best_{key}": row[key] for key in columns}
+
+
+def summarize_latest_evaluation(
+    scoring_settings: dict[str, Any] | None, history: list[Row]
+) -> dict[str, Any]:
+    """Return the run summary's latest evaluation metrics, and their settings under "scoring".
+
+    `scoring_settings` is `ScoringRecord.to_dict()`, which says how metrics interpret the model's
+    outputs; None gives {}. If a resume changed these settings, the rounds before the change are
+    ignored.
+    """
+    if scoring_settings is None:
+        return {}
+    rows = history[scoring_settings["first_round"] - 1 :] or history
+    columns = [key for key in rows[-1] if key.startswith(_SCORE_PREFIXES)]
+    return {key: find_latest_metric_value(rows, key) for key in columns} | {
+        "scoring": scoring_settings
+    }
+
+
+def format_last_metrics(history: list[Row]) -> str:
+    """Format the last round's main metrics as ", name=value" items, for the repr of a `Result`."""
+    row = history[-1] if history else {}
+    values = {key: row[key] for key in REPR_METRICS if row.get(key) is not None}
+    return "".join(
+        f", {key}={value:.6g}" if isinstance(value, float) else f", {key}={value}"
+        for key, value in values.items()
+    )

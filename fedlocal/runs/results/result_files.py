@@ -13,17 +13,15 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from fedlocal.migrations import read_stored
+from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.migrations.results import verify_summary
 from fedlocal.rounds.metrics import EPSILON, Row
 from fedlocal.runs.results.model_privacy import Guarantee, write_dp_guarantee
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.busy_files import delete_file
-from fedlocal.utils.checksums import write_checksums
-from fedlocal.utils.escaping import escape_csv_cell
-from fedlocal.utils.reading import FileRefused, wrap_parse_errors
-from fedlocal.utils.run_layout import (
+from fedlocal.utils.files.checksums import verify_checksum, write_checksums
+from fedlocal.utils.files.reading import FileRefused, wrap_parse_errors
+from fedlocal.utils.files.run_layout import (
     CHECKSUMS,
+    CLIENT_NAMES,
     CLIENT_SCORES,
     MODEL,
     ORIGIN,
@@ -32,7 +30,9 @@ from fedlocal.utils.run_layout import (
     SUMMARY,
     insert_before_extension,
 )
+from fedlocal.utils.files.writing import delete_file, write_atomically
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.text import escape_csv_cell
 
 log = get_logger(__name__)
 
@@ -175,3 +175,29 @@ def prepare_for_safetensors(tensors: Mapping[str, Tensor], path: Path) -> dict[s
         )
         seen_pointers.add(values.data_ptr())
     return prepared
+
+
+def write_client_names(folder: Path, names: Sequence[str] | None) -> None:
+    """Write the clients' names to a JSON file in the run folder; delete the file for None."""
+    path = folder / CLIENT_NAMES
+    if names is None:
+        delete_file(path)
+    else:
+        write_atomically(path, json.dumps({"format": FORMAT, "names": [*names]}) + "\n")
+
+
+def read_client_names(folder: Path, expected_count: int) -> list[str] | None:
+    """Read the `expected_count` client names from a run folder; None if none are stored.
+
+    Raises:
+        FileRefused: The file is damaged, or a later version has written it.
+    """
+    path = folder / CLIENT_NAMES
+    if not path.exists():
+        return None
+    verify_checksum(path)
+    with wrap_parse_errors(path, "the names of a run's clients"):
+        names = read_stored("client_names", path)["names"]
+        if not isinstance(names, list) or [*map(type, names)] != [str] * expected_count:
+            raise ValueError(f"it does not list {expected_count} names")
+        return names

@@ -18,9 +18,7 @@ from fedlocal.runs.results.result_files import (
     sanitize_and_flag_divergence,
     write_checksums_and_summary,
 )
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.busy_files import delete_file, delete_folder
-from fedlocal.utils.run_layout import (
+from fedlocal.utils.files.run_layout import (
     ADAPTER,
     CHECKPOINT,
     CLIENT_MODELS,
@@ -32,6 +30,7 @@ from fedlocal.utils.run_layout import (
     SUMMARY,
     insert_before_extension,
 )
+from fedlocal.utils.files.writing import delete_file, delete_folder, write_atomically
 
 
 def prepare_result_folder(folder: Path, model: nn.Module) -> None:

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.clock.regions import compute_region_end_times
+from fedlocal.rounds.clock.clock import compute_region_end_times
 from fedlocal.rounds.extensions.availability import Availability, Markov, get_availability
 from fedlocal.rounds.extensions.base import RoundHooks, list_overridden_hooks
 from fedlocal.rounds.extensions.deadline import get_deadline
@@ -18,7 +18,7 @@ from fedlocal.rounds.goal import find_budget
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.slots import Sampling, Timing
 from fedlocal.slots.capabilities import IgnoresSeconds
-from fedlocal.utils.opt_in import find_method_owner_with_mixin
+from fedlocal.utils.user_code import find_method_owner_with_mixin
 
 
 def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:

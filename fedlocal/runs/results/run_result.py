@@ -4,34 +4,35 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.data.clients.batch_sizes import find_smallest_batch_size
+from fedlocal.data.clients.batches import find_smallest_batch_size
 from fedlocal.objective.class_means import remove_class_means
 from fedlocal.objective.network.evaluation_state import use_train_mode
 from fedlocal.objective.network.frozen import copy_sharing_frozen
-from fedlocal.rounds.client_columns import list_score_names
-from fedlocal.rounds.evaluations.choice import find_model_index
+from fedlocal.rounds.evaluations.client_columns import list_score_names
 from fedlocal.rounds.evaluations.client_scores import GLOBAL_PREFIX
 from fedlocal.rounds.evaluations.evaluated_model import (
     can_client_models_differ,
     compute_consensus_model,
+    find_model_index,
 )
-from fedlocal.rounds.exchanged_bytes import has_exchanged_bytes, summarize_exchanged_bytes
 from fedlocal.rounds.goal import summarize_budget
 from fedlocal.rounds.ledger import Ledger
+from fedlocal.rounds.metrics import has_exchanged_bytes, summarize_exchanged_bytes
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.client_models import Separate, drop_unneeded_datasets
 from fedlocal.runs.results.model_privacy import EPSILON_OF_RUN
-from fedlocal.runs.results.personalized_models import drop_unneeded_datasets
 from fedlocal.runs.results.pretrained import compute_merged_lora_deltas
-from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.shared_model import DeferredModelCopy
-from fedlocal.runs.results.sites import get_client_sites, get_lazy_client_params
-from fedlocal.runs.results.trained_models import Separate
-from fedlocal.runs.results.training_protocol import describe_optimization_settings
+from fedlocal.runs.results.result import DeferredModelCopy, Result
+from fedlocal.runs.results.summary import (
+    describe_optimization_settings,
+    get_client_sites,
+    get_lazy_client_params,
+)
 from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.utils.run_warnings import get_warning_log
-from fedlocal.vectors.lazy_rows import LazyRows
+from fedlocal.vectors.rows import LazyRows
 from fedlocal.vectors.trees import is_present, load_flat_vector
 
 

@@ -9,14 +9,14 @@ from typing import Any
 from torch import Tensor, nn
 
 from fedlocal.migrations import FORMAT, read_stored
-from fedlocal.runs.results.adapter_only import should_save_adapter_only
+from fedlocal.runs.results.model_files import should_save_adapter_only
 from fedlocal.runs.results.model_privacy import Guarantee
 from fedlocal.runs.results.pretrained import save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.checksums import write_checksums
-from fedlocal.utils.reading import wrap_parse_errors
-from fedlocal.utils.run_layout import ADAPTER, MODEL, SITE_MODEL
+from fedlocal.utils.files.checksums import write_checksums
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.run_layout import ADAPTER, MODEL, SITE_MODEL
+from fedlocal.utils.files.writing import write_atomically
 
 
 @dataclass(frozen=True)

@@ -7,14 +7,16 @@ from typing import Any
 import numpy as np
 
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.clock.workload import WORKLOAD_KEY, Workload
+from fedlocal.rounds.clock.fitted import WORKLOAD_KEY, Workload
+from fedlocal.rounds.cohorts.memory_needs import list_individual_update_readers
 from fedlocal.rounds.extensions.base import has_synchronous_rounds
-from fedlocal.rounds.extensions.deadline import get_deadline
-from fedlocal.rounds.extensions.quorum import QuorumCutoff
+from fedlocal.rounds.extensions.deadline import QuorumCutoff, get_deadline
 from fedlocal.rounds.extensions.regions import RegionLinks
-from fedlocal.rounds.memory_needs import list_individual_update_readers
-from fedlocal.rounds.ranks.exchange import choose_rank_exchange, count_summed_update_bytes
-from fedlocal.rounds.ranks.message_sizes import measure_rank_message_size
+from fedlocal.rounds.ranks.exchange import (
+    choose_rank_exchange,
+    count_summed_update_bytes,
+    measure_rank_message_size,
+)
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Compressor
 from fedlocal.slots.compress import Contractive, ErrorFeedback, Identity, PerLayer

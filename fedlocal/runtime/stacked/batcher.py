@@ -10,14 +10,18 @@ from torch import Tensor
 
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import Batch, Gradients, LocalParts
-from fedlocal.rounds.client import Client
+from fedlocal.rounds.client.client import Client
+from fedlocal.rounds.client.trace_status import TraceStatus
+from fedlocal.rounds.interfaces import CohortWork, Runner
 from fedlocal.rounds.run_state import Broadcast, ClientState, LocalState, PaddedWork, Upload
-from fedlocal.rounds.runtime_interface import CohortWork, Runner
-from fedlocal.rounds.trace_status import TraceStatus
-from fedlocal.runtime.stacked.batched_runtime import BatchedRunner, CohortTrainingRequest
-from fedlocal.runtime.stacked.varying_numbers import FieldPath, replace_hyperparameters
+from fedlocal.runtime.group_size import NotBatchable
+from fedlocal.runtime.stacked.batched_runtime import (
+    BatchedRunner,
+    CohortTrainingRequest,
+    FieldPath,
+    replace_hyperparameters,
+)
 from fedlocal.runtime.tracing.trace import build_shape_key
-from fedlocal.runtime.vmap_trial import NotBatchable
 from fedlocal.runtime.vmapped import VmappedRunner
 from fedlocal.utils.run_warnings import LOG_CATEGORY, collect_warnings, get_logger
 from fedlocal.vectors.trees import Tree, concatenate, take

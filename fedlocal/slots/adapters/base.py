@@ -1,14 +1,16 @@
-"""The base class for a strategy's use of LoRA adapters."""
+"""The base classes for a strategy's use of LoRA adapters, and for averaging their products."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Literal, Self, get_args
 
 from torch import Tensor, nn
 
 from fedlocal.slots.component import Component
+from fedlocal.slots.guarantees import Guarantee
 from fedlocal.slots.inner.adamw import AdamW
 from fedlocal.slots.inner.base import Buffered, Rate
 from fedlocal.slots.inner.sgd import reject_unsupported_options, sgd
+from fedlocal.slots.mixing.base import WeightedMean
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.spelling import accept_aliases
 from fedlocal.vectors.lora import Adapter, find_adapters
@@ -16,6 +18,7 @@ from fedlocal.vectors.trees import ParamSpec
 
 if TYPE_CHECKING:
     from fedlocal.slots.strategy import Strategy
+
 
 Optimiser = Literal["sgd", "adamw"]
 
@@ -93,3 +96,22 @@ def local_optimiser(
         "optimizer=adamw", "AdamW has its own momentum", momentum=momentum, nesterov=nesterov
     )
     return AdamW(lr, "reset", weight_decay=weight_decay)
+
+
+@dataclass(frozen=True)
+class MeanOfProducts(WeightedMean):
+    """Base class of aggregation rules that average the LoRA products B A, not A and B separately.
+
+    Attributes:
+        spec: Layout of the parameters, which names the adapters; set by `bind`.
+    """
+
+    spec: ParamSpec | None = field(default=None, repr=False)
+
+    @property
+    def breaks(self) -> frozenset[Guarantee]:
+        """Also `PLAIN_MEAN` and `AVERAGING_SERVER`: products are averaged, not parameters."""
+        return super().breaks | {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER}
+
+    def bind(self, spec: ParamSpec) -> Self:
+        return replace(self, spec=spec)

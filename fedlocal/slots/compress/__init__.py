@@ -1,27 +1,24 @@
 """Compressors of uploads and broadcasts."""
 
 from fedlocal.slots.compress.base import Compressor, Field, Identity, OptionalField
-from fedlocal.slots.compress.bins import BinMeans
 from fedlocal.slots.compress.casts import Cast
 from fedlocal.slots.compress.chunks import DCT, ChunkedTopK
-from fedlocal.slots.compress.error_bounds import contraction
-from fedlocal.slots.compress.error_reset import ErrorReset
 from fedlocal.slots.compress.event_trigger import Triggered
 from fedlocal.slots.compress.feedback import (
     DecayedFeedback,
     ErrorFeedback,
+    ErrorReset,
     decayed_feedback,
     error_feedback,
     has_error_feedback,
+    link,
 )
-from fedlocal.slots.compress.link_options import link
 from fedlocal.slots.compress.lowrank import PowerSGD
 from fedlocal.slots.compress.masked import Fragments, Mask, Masked, RandomMask
-from fedlocal.slots.compress.per_layer import PerLayer
-from fedlocal.slots.compress.quantise import QSGD, Natural, ScaledSign, TernGrad
-from fedlocal.slots.compress.quantized_topk import QuantisedTopK
-from fedlocal.slots.compress.sparse import RandomK, TopK
-from fedlocal.slots.compress.wrappers import Contractive
+from fedlocal.slots.compress.quantise import QSGD, BinMeans, Natural, ScaledSign, TernGrad
+from fedlocal.slots.compress.sparse import QuantisedTopK, RandomK, TopK
+from fedlocal.slots.compress.stable_rate import contraction
+from fedlocal.slots.compress.wrappers import Contractive, PerLayer
 
 __all__ = [
     "DCT",

@@ -7,8 +7,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from fedlocal.slots.compress.base import Compressor, Field
-from fedlocal.slots.compress.blockwise import apply_in_blocks
+from fedlocal.slots.compress.base import Compressor, Field, apply_in_blocks
 from fedlocal.slots.compress.quantise import (
     QuantizedMessage,
     apply_signs,

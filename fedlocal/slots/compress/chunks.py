@@ -9,8 +9,7 @@ from torch import Tensor
 
 from fedlocal.slots.compress.base import Compressor, Field, Identity
 from fedlocal.slots.compress.feedback import has_error_feedback
-from fedlocal.slots.compress.quantized_topk import QuantisedTopK
-from fedlocal.slots.compress.sparse import Sparse, TopK, compute_tie_broken_scores
+from fedlocal.slots.compress.sparse import QuantisedTopK, Sparse, TopK, compute_tie_broken_scores
 from fedlocal.slots.compress.wrappers import CompressorWrapper
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.spelling import accept_american_field_names

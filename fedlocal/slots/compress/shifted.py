@@ -5,8 +5,8 @@ summed learning rates (for one SGD step, the negative gradient), so h stays vali
 learning-rate schedule.
 """
 
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, field, replace
+from typing import ClassVar, Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -15,12 +15,13 @@ from fedlocal.slots.capabilities import TracksDirection
 from fedlocal.slots.compress.base import Compressor, Field, OptionalField
 from fedlocal.slots.compress.event_trigger import Triggered
 from fedlocal.slots.compress.feedback import ErrorFeedback, has_error_feedback
-from fedlocal.slots.compress.per_layer import PerLayer
 from fedlocal.slots.compress.quantise import TernGrad
-from fedlocal.slots.compress.wrappers import CompressorWrapper
+from fedlocal.slots.compress.wrappers import CompressorWrapper, PerLayer
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.trees import Tree, is_absent
+from fedlocal.vectors.trees import Tree, is_absent, select, tree_map
+
+FirstMessage = Literal["compressed", "whole"]
 
 
 class ShiftState(NamedTuple):
@@ -247,3 +248,113 @@ def check_optional_fraction(name: str, value: float | None) -> None:
     check_number(name, value)
     if not 0 < value <= 1:
         raise ValueError(f"{name} must be in (0, 1], got {value}; null (None) is 1 / (1 + omega)")
+
+
+class UplinkControl(NamedTuple):
+    """A tensor that the server broadcasts to steer how clients encode their uploads.
+
+    A gradient correction wraps its broadcast in this class to pass it to a `Steered` compressor.
+
+    Attributes:
+        value: A tensor of any shape, such as MARINA's flag that requests uncompressed gradients.
+    """
+
+    value: Tensor
+
+
+@dataclass(frozen=True)
+class Steered(Shifted):
+    """Base class of uplink compressors whose encoding depends on a value from the server.
+
+    In MARINA, for example, the value tells clients whether to compress in this round. The
+    strategy's gradient correction broadcasts it as an `UplinkControl`.
+
+    Attributes:
+        chains: Whether that correction may be combined with others in a `Chain`.
+        order: The value broadcast for the current round; set by `bind_uplink_control`.
+    """
+
+    chains: ClassVar[bool] = True
+    order: Tree = field(default=0.0, repr=False, compare=False, kw_only=True)
+
+
+def bind_uplink_control(uplink: Compressor, control: Tree) -> Compressor:
+    """Return a copy of a `Steered` compressor that holds the value the server broadcast for it.
+
+    Args:
+        uplink: The compressor of uploads. It is returned unchanged unless it is `Steered`, that is,
+            unless its encoding depends on a value from the server.
+        control: What the server broadcast for the gradient correction in this round. The value is
+            taken from the `UplinkControl` in it.
+
+    Raises:
+        ValueError: The compressor needs an `UplinkControl`, and `control` contains none.
+    """
+    if not isinstance(uplink, Steered):
+        return uplink
+    # A chain has the controls of its parts in a tuple.
+    parts = control if isinstance(control, tuple) and uplink.chains else ()
+    for part in (control, *parts):
+        if isinstance(part, UplinkControl):
+            return replace(uplink, order=part.value)
+    raise ValueError(
+        f"uplink={uplink} works only with the correction of its own method; leave correction= out"
+    )
+
+
+@dataclass(frozen=True)
+class WholeFirstUplink(Shifted):
+    """An uplink compressor that sends the first update in full, and then compressed differences.
+
+    The differences are taken from a running estimate of the update direction, the shift. A message
+    counts as the first whenever this estimate is all zeros.
+    """
+
+    def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Tree, ShiftState]:
+        is_first = (state.shift == 0).all()
+        difference = state.per_step(v) - state.shift
+        body, inner = self.compressor.encode(difference, state.inner, noise)
+        body = select(is_first, tree_map(torch.zeros_like, body), body)
+        flag = is_first.long()[None]
+        whole = OptionalField(flag, torch.where(is_first, difference, 0.0))
+        message = whole, OptionalField(1 - flag, body)
+        shift = state.shift + self.decode(message, noise, len(v))
+        return message, ShiftState(shift, state.step_sum, inner)
+
+    def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
+        whole, compressed = message
+        return torch.where(whole.flag > 0, whole.body, super().decode(compressed.body, noise, size))
+
+    def layout(self, size: int) -> Tree:
+        flag = Field(1, bits=1)
+        return OptionalField(flag, Field(size)), OptionalField(flag, super().layout(size))
+
+
+@dataclass(frozen=True)
+class WholeFirstBroadcast(ShiftedBroadcast):
+    """A downlink compressor that sends the first update in full, and then compressed differences.
+
+    The differences are taken from a running estimate of the update direction, the shift. While this
+    estimate is all zeros, it is set to the exact direction, and clients receive the full model.
+    """
+
+    def encode(
+        self, v: Tensor, state: ShiftState, noise: Tensor
+    ) -> tuple[ShiftedMessage, ShiftState]:
+        message, next_state = super().encode(v, state, noise)
+        shift = torch.where((state.shift == 0).all(), state.per_step(v), next_state.shift)
+        return message, next_state._replace(shift=shift)
+
+    def needs_full_model(self, state: ShiftState) -> bool:
+        return not bool(state.shift.any())
+
+
+def is_first_uncompressed(first_message_mode: str) -> bool:
+    """Return whether a strategy's option asks to send the first model update uncompressed.
+
+    Raises:
+        ValueError: The option is neither "whole" (uncompressed) nor "compressed".
+    """
+    if first_message_mode not in ("compressed", "whole"):
+        raise ValueError(f"first_message must be compressed or whole, got {first_message_mode!r}")
+    return first_message_mode == "whole"

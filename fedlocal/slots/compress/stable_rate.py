@@ -1,4 +1,4 @@
-"""The rate at which a client's drift can be learned from its compressed updates.
+"""Bounds on the errors of compressors, and the rate at which drift can be learned behind them.
 
 A drift correction adds each decoded update to an estimate, which changes the next update. That loop
 is unstable if a message is much larger than the update that it stands for:
@@ -12,18 +12,16 @@ Those for top-k and low rank are empirical; tests/slots/compress/test_stable_rat
 
 from math import prod
 
-from fedlocal.slots.compress.base import Compressor
+from fedlocal.slots.component import find_custom_components
+from fedlocal.slots.compress.base import Compressor, Identity
 from fedlocal.slots.compress.chunks import ChunkedTopK
 from fedlocal.slots.compress.event_trigger import Triggered
 from fedlocal.slots.compress.feedback import DecayedFeedback, ErrorFeedback
 from fedlocal.slots.compress.lowrank import PowerSGD
 from fedlocal.slots.compress.masked import Masked
-from fedlocal.slots.compress.per_layer import PerLayer
-from fedlocal.slots.compress.quantise import QSGD
-from fedlocal.slots.compress.quantized_topk import QuantisedTopK
-from fedlocal.slots.compress.sparse import RandomK, TopK
-from fedlocal.slots.compress.wrappers import CompressorWrapper, Contractive
-from fedlocal.slots.custom import find_custom_components
+from fedlocal.slots.compress.quantise import QSGD, Natural, ScaledSign, TernGrad
+from fedlocal.slots.compress.sparse import QuantisedTopK, RandomK, Sparsifier, TopK
+from fedlocal.slots.compress.wrappers import CompressorWrapper, Contractive, PerLayer
 
 # Smallest share of the largest values with which error feedback is stable at a rate of 1.
 _MIN_UNDAMPED_SHARE = 0.5
@@ -108,3 +106,40 @@ def _compute_noisy_rate(variance: float, noise: float, memory: float) -> float:
 def _add_forgotten_share(sent: float, memory: float) -> float:
     """Return the share of a residual that a round removes, by sending or by forgetting it."""
     return sent + (1 - memory) * (1 - sent)
+
+
+def contraction(compressor: Compressor, size: int) -> float:
+    """Return a compressor's contraction factor delta, which bounds its relative error.
+
+    E|v - C(v)|^2 <= (1 - delta) |v|^2 for all v [size], where C is `Contractive(compressor)`.
+
+    Args:
+        compressor: The compressor whose error is bounded.
+        size: Length of the vectors that are compressed.
+
+    >>> from fedlocal.slots.compress import TopK
+    >>> contraction(TopK(0.25), 8)
+    0.25
+
+    Raises:
+        ValueError: No delta is known for this compressor.
+    """
+    match compressor:
+        case Identity():
+            return 1.0
+        case Contractive(wrapped):
+            return contraction(wrapped, size)
+        case PerLayer(wrapped, sizes):
+            # Before `bind` the layers are unknown, and the vector counts as one layer.
+            return min(contraction(wrapped, n) for n in sizes or (size,))
+        case Sparsifier():
+            return compressor.kept(size) / size
+        case ScaledSign():
+            return 1 / size
+        case QuantisedTopK(sparsifier, quantiser):
+            return contraction(sparsifier, size) * contraction(quantiser, sparsifier.kept(size))
+        case QSGD() | Natural() | TernGrad(clip=None):
+            return 1 / (1 + compressor.variance(size))
+    raise ValueError(
+        f"no bound on the compression error of {compressor} is known; give gossip_step a number"
+    )

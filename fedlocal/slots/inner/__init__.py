@@ -1,9 +1,7 @@
 """Client optimizers and their learning rate schedules."""
 
-from fedlocal.slots.inner.adamw import Adam, AdamW
-from fedlocal.slots.inner.averaged import WeightedIterate
+from fedlocal.slots.inner.adamw import Adam, AdamW, Muon
 from fedlocal.slots.inner.base import SGD, Buffers, ConstantRate, InnerOptimiser, Rate
-from fedlocal.slots.inner.lars import LARS
 from fedlocal.slots.inner.lr_schedules import (
     CosineRate,
     ExponentialRate,
@@ -14,8 +12,8 @@ from fedlocal.slots.inner.lr_schedules import (
     step_rate,
     stich_rate,
 )
-from fedlocal.slots.inner.muon import Muon
-from fedlocal.slots.inner.sgd import Momentum, sgd
+from fedlocal.slots.inner.sgd import LARS, Momentum, sgd
+from fedlocal.slots.inner.wrappers import WeightedIterate
 
 __all__ = [
     "LARS",

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.slots.custom import walk_fields
+from fedlocal.slots.component import walk_fields
 from fedlocal.slots.inner.base import InnerOptimiser, Rate, check_lr
 from fedlocal.slots.period.base import Period
 from fedlocal.utils.checks import check_integer, check_number

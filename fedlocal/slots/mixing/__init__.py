@@ -5,11 +5,11 @@ from fedlocal.slots.mixing.base import (
     MessageCounts,
     Mixing,
     OwnModels,
+    Screening,
     WeightedMean,
     Weights,
 )
-from fedlocal.slots.mixing.cooperative import Cooperative
-from fedlocal.slots.mixing.gossip import CompressedGossip
+from fedlocal.slots.mixing.gossip import CompressedGossip, Cooperative
 from fedlocal.slots.mixing.graph import as_graph, check_graph, describe, spectral_gap
 from fedlocal.slots.mixing.graph_kinds import ErdosRenyi, Given, Graph, RandomPairs
 from fedlocal.slots.mixing.private import (
@@ -19,16 +19,10 @@ from fedlocal.slots.mixing.private import (
     TreeMean,
 )
 from fedlocal.slots.mixing.robust.base import RobustRule
-from fedlocal.slots.mixing.robust.bucketing import Bucketing
-from fedlocal.slots.mixing.robust.bulyan import Bulyan
-from fedlocal.slots.mixing.robust.centered_clipping import CenteredClipping
-from fedlocal.slots.mixing.robust.fltrust import FLTrust
-from fedlocal.slots.mixing.robust.geometric_median import GeometricMedian
-from fedlocal.slots.mixing.robust.krum import Krum, MultiKrum
-from fedlocal.slots.mixing.robust.median import Median, TrimmedMean
-from fedlocal.slots.mixing.robust.nearest_neighbour_mixing import NearestNeighbourMixing
-from fedlocal.slots.mixing.robust.norm_bound import NormBound
-from fedlocal.slots.mixing.screening import Screening
+from fedlocal.slots.mixing.robust.clipping import CenteredClipping, FLTrust, NormBound
+from fedlocal.slots.mixing.robust.krum import Bulyan, Krum, MultiKrum
+from fedlocal.slots.mixing.robust.median import GeometricMedian, Median, TrimmedMean
+from fedlocal.slots.mixing.robust.pre_aggregation import Bucketing, NearestNeighbourMixing
 
 __all__ = [
     "AdaptivelyClippedMean",

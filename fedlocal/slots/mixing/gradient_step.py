@@ -6,10 +6,10 @@ from typing import ClassVar, Self
 import torch
 from torch import Tensor
 
+from fedlocal.slots.capabilities import ReadsSums
 from fedlocal.slots.guarantees import Guarantee, Round, Switches
 from fedlocal.slots.inner.base import InnerOptimiser
 from fedlocal.slots.mixing.base import Mixing
-from fedlocal.slots.reads_sums import ReadsSums
 from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 

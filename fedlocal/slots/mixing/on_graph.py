@@ -1,28 +1,36 @@
-"""Base classes of gossip rules in which each node of a graph keeps a state.
+"""Base classes of gossip rules whose nodes keep states, compute messages or learn controls.
 
 The server half computes the rule for all nodes at once, from the exact changes of their local
 steps. The ledger counts what the nodes would send each other.
+
+Base class of gossip rules whose clients compute their own messages.
+
+Under `OnGraph` the server computes a rule from exact updates. Here each client keeps its model and
+uploads only the message for its neighbors, and the server returns a combination of their messages.
 """
 
 from abc import abstractmethod
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.slots.capabilities import EncodesMessages
+from fedlocal.slots.capabilities import EncodesMessages, RunsOnClients
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.mixing.base import OwnModels
 from fedlocal.slots.mixing.graph import build_adjacency, describe
 from fedlocal.slots.mixing.graph_kinds import Graph
+from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.rng import Purpose, create_generator
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.trees import ParamSpec, Tree, repeat, tree_map
 
 if TYPE_CHECKING:
     from fedlocal.slots.mixing.topology import Links
+
 
 # Id of the random stream for messages; `RandomPairs` uses stream 0.
 MESSAGE_STREAM = 1
@@ -128,3 +136,147 @@ def draw_shared_uniforms(shape: tuple[int, ...], round_info: Round, like: Tensor
         round_info.seed, Purpose.NEIGHBOUR, MESSAGE_STREAM, round_info.round_index
     )
     return torch.from_numpy(rng.random(shape, dtype=dtype)).to(like)
+
+
+class NodeMemory(NamedTuple):
+    """The state that a client keeps between rounds when it computes its own gossip messages.
+
+    Attributes:
+        model: The client's flat parameters [P], before it applies the combination of its neighbors'
+            messages that the server returns.
+        state: Further state that the gossip algorithm keeps on this client; () if there is none.
+    """
+
+    model: Tensor
+    state: Tree = ()
+
+
+@dataclass(frozen=True)
+class OnClients(OwnModels, RunsOnClients):
+    """Base class of gossip algorithms whose clients compute their messages themselves.
+
+    Each client keeps its model and uploads only the message for its neighbors. The server returns a
+    combination of the neighbors' messages to each client. These replies are the rows of `anchor`,
+    the tensor that the server sends at the start of a round.
+
+    Attributes:
+        rule: The server-side implementation of the same algorithm, which holds the graph and the
+            hyperparameters.
+    """
+
+    rule: OnGraph
+
+    @property
+    def graph(self) -> Graph:
+        """The communication graph."""
+        return self.rule.graph
+
+    def bind(self, spec: ParamSpec) -> Self:
+        return replace(self, rule=self.rule.bind(spec))
+
+    def describe(self, num_clients: int) -> str:
+        return self.rule.describe(num_clients)
+
+    def links(self, round_index: int, num_clients: int) -> Links | None:
+        return self.rule.links(round_index, num_clients)
+
+    def anchor(self, x: Tensor, num_clients: int) -> Tensor:
+        return x.new_zeros(num_clients, len(x))
+
+    def memory(self, x: Tensor) -> NodeMemory:
+        return NodeMemory(x)
+
+    def begin(self, memory: NodeMemory, incoming: Tensor) -> tuple[Tensor, Tensor]:
+        return memory.model + incoming, incoming
+
+
+def maybe_move_gossip_to_clients(
+    strategy: Strategy, client_class: type[OnClients], on_clients: bool
+) -> Strategy:
+    """Return a strategy whose gossip algorithm runs on the clients or on the server, as asked.
+
+    Args:
+        strategy: A strategy in which the server computes the gossip step for all clients.
+        client_class: The class that implements the same gossip algorithm on the clients.
+        on_clients: True replaces the strategy's `mixing` and `uplink` with the client-side
+            implementation. False returns the strategy unchanged.
+    """
+    if not isinstance(on_clients, bool):
+        raise ValueError(f"on_clients must be true or false, got {on_clients!r}")
+    if not on_clients:
+        return strategy
+    assert isinstance(strategy.mixing, OnGraph)
+    mixing = client_class(strategy.mixing)
+    return replace(strategy, mixing=mixing, uplink=mixing.build_uplink())
+
+
+class PerClient(NamedTuple):
+    """Marks a control variate that differs between clients, among those that the server sends.
+
+    A gradient correction's control variates are normally the same for all clients. Of a tensor in
+    this wrapper, each client receives only its own row, together with its model.
+
+    Attributes:
+        value: One client's tensor [...] in `Correction.control` and on a client. On the server it
+            has one row per client, [K, ...].
+    """
+
+    value: Tensor
+
+
+def has_per_client_control(control: Tree) -> bool:
+    """Return whether any control variate is marked `PerClient`, as differing between clients.
+
+    `control` is the tree of tensors that the server sends for the clients' gradient correction.
+    """
+    if isinstance(control, PerClient):
+        return True
+    return isinstance(control, tuple) and any(map(has_per_client_control, control))
+
+
+def map_control_variates(
+    per_client_fn: Callable[..., Tensor],
+    control: Tree,
+    *rest: Tree,
+    shared_fn: Callable[[Tensor], Tensor] = lambda tensor: tensor,
+) -> Tree:
+    """Map one function over the client-specific control variates, and another over the rest.
+
+    Args:
+        per_client_fn: Function for the tensors that are wrapped in `PerClient`. It receives the
+            tensor of `control` and the matching tensor of each tree in `rest`.
+        control: The tree of tensors that the server sends for the clients' gradient correction.
+        *rest: Further trees with the same structure.
+        shared_fn: Function for the other tensors of `control`, which all clients share.
+
+    Returns:
+        The functions' results, in a tree with the structure of `control`.
+    """
+    if isinstance(control, PerClient):
+        return tree_map(per_client_fn, control, *rest)
+    if not isinstance(control, tuple):
+        return shared_fn(control)
+    parts = [
+        map_control_variates(per_client_fn, *subtrees, shared_fn=shared_fn)
+        for subtrees in zip(control, *rest, strict=True)
+    ]
+    return type(control)(*parts) if hasattr(control, "_fields") else tuple(parts)
+
+
+def expand_per_client_controls(control: Tree, server_models: Tensor, num_clients: int) -> Tree:
+    """Return the control variates with each `PerClient` tensor repeated once for every client.
+
+    Args:
+        control: The tree of tensors that one client needs for its gradient correction.
+        server_models: The models that the server holds: one row in total, or one row per client.
+        num_clients: Size of the new first dimension of each `PerClient` tensor.
+
+    Raises:
+        ValueError: There are `PerClient` tensors, but the server has no separate model per client.
+    """
+    if has_per_client_control(control) and len(server_models) != num_clients:
+        raise ValueError(
+            "the correction sends each client its own control variate, but all clients share one"
+            " model; use a mixing on a graph, such as Cooperative"
+        )
+    return map_control_variates(lambda value: repeat(value, num_clients), control)

@@ -12,9 +12,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.slots.capabilities import ReadsClippedSum
 from fedlocal.slots.guarantees import Guarantee, Round, Updates
-from fedlocal.slots.mixing.screening import Screening
-from fedlocal.slots.reads_sums import ReadsClippedSum
+from fedlocal.slots.mixing.base import Screening
 from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.rng import Purpose, SecretKey, create_generator
 from fedlocal.vectors.running_sums import Rows, RunningSums

@@ -1,10 +1,11 @@
-"""Hierarchical aggregation: clients report to regional servers, and these to a global server."""
+"""Aggregate groups of clients: regions with their own servers, and clusters of similar updates."""
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
 import numpy as np
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.mixing.base import Mixing
@@ -110,3 +111,31 @@ class AsynchronousRegions(InRegions):
     @abstractmethod
     def at_region(self, state: Tree, region: int, model: Tensor) -> tuple[Tensor, Tree]:
         """Apply the global server's reply in a region; return its model [P] and the next state."""
+
+
+def cluster_by_direction(updates: Tensor, max_clusters: int) -> Tensor:
+    """Cluster S client updates by direction; return each update's cluster index from 0, [S].
+
+    The clustering is agglomerative, and ignores the norms of the updates.
+
+    Args:
+        updates: Changes of the clients' models, [S, P].
+        max_clusters: Maximum number of clusters.
+
+    >>> cluster_by_direction(torch.tensor([[1.0, 0.0], [0.0, 2.0], [9.0, 1.0]]), 2).tolist()
+    [0, 1, 0]
+    """
+    from scipy.cluster.hierarchy import fcluster, linkage
+
+    if len(updates) < 2:
+        return torch.zeros(len(updates), dtype=torch.int64, device=updates.device)
+    directions = nn.functional.normalize(updates.cpu().double()).numpy()
+    labels = fcluster(linkage(directions, "ward"), max_clusters, "maxclust")
+    # Renumber by first occurrence, because SciPy's labels depend on its linkage tree.
+    return torch.from_numpy(_renumber_clusters(labels)).to(updates.device)
+
+
+def _renumber_clusters(labels: IntArray) -> IntArray:
+    """Renumber cluster labels from 0, in the order of their first occurrence."""
+    _, first, group = np.unique(labels, return_index=True, return_inverse=True)
+    return np.argsort(np.argsort(first))[group]

@@ -6,11 +6,11 @@ from typing import Self
 import torch
 from torch import Tensor
 
+from fedlocal.slots.capabilities import ReadsSums
 from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.compress.shifted import Shifted, ShiftedBroadcast
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.mixing.base import Mixing
-from fedlocal.slots.reads_sums import ReadsSums
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import read_npy, read_numeric_table
+from fedlocal.utils.files.reading import read_npy, read_numeric_table
 from fedlocal.vectors.rng import Purpose, create_generator
 
 if TYPE_CHECKING:

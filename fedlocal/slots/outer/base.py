@@ -4,8 +4,9 @@ Others are in their strategy's file.
 """
 
 from abc import abstractmethod
+from annotationlib import Format, get_annotations
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,10 +14,13 @@ from torch import Tensor
 from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.component import Component
 from fedlocal.slots.guarantees import Guarantee, Round
+from fedlocal.slots.inner.base import Rate
 from fedlocal.slots.inner.sgd import check_momentum, check_nesterov
-from fedlocal.slots.outer.momentum import RoundMomentum
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import Tree
+
+# The type of a field of a named tuple that accumulates the updates of whole rounds.
+RoundMomentum = Annotated[Tensor, "momentum of whole rounds"]
 
 
 @dataclass(frozen=True)
@@ -149,3 +153,46 @@ class SlowMomentum(OuterOptimiser, Elementwise):
         direction = torch.where(info.lr > 0, pseudo_grad / info.lr, 0.0)
         slow = self.slow_momentum * state.slow + direction
         return -self.slow_lr * info.lr * slow, SlowState(slow)
+
+
+def scale_momentum(state: Tree, factor: float) -> Tree:
+    """Return a state with each `RoundMomentum` in its nested tuples multiplied by a factor."""
+    if not isinstance(state, tuple):
+        return state
+    parts = [scale_momentum(part, factor) for part in state]
+    if not hasattr(state, "_fields"):
+        return tuple(parts)
+    types = get_annotations(type(state), format=Format.FORWARDREF)
+    named = zip(state._fields, parts, strict=True)  # pyright: ignore[reportAttributeAccessIssue]
+    return type(state)(
+        *(factor * one if types.get(name) == RoundMomentum else one for name, one in named)
+    )
+
+
+@dataclass(frozen=True)
+class Scheduled(OuterOptimiser):
+    """A server optimizer wrapper that multiplies each update by a scheduled learning rate.
+
+    Attributes:
+        outer: The wrapped server optimizer.
+        rate: The learning rate schedule, which advances by one step per round.
+    """
+
+    outer: OuterOptimiser
+    rate: Rate
+
+    def init(self, anchor: Tensor) -> Tree:
+        return self.outer.init(anchor)
+
+    def step(self, pseudo_grad: Tensor, state: Tree, info: Round) -> tuple[Tensor, Tree]:
+        move, state = self.outer.step(pseudo_grad, state, info)
+        return float(self.rate.at(info.round_index, info.round_index, 1)[0]) * move, state
+
+
+def build_outer_sgd(
+    lr: float | Rate, momentum: float = 0.0, nesterov: bool = False
+) -> OuterOptimiser:
+    """Return an SGD server optimizer; `lr` is a constant learning rate or a per-round schedule."""
+    if isinstance(lr, Rate):
+        return Scheduled(OuterSGD(1.0, momentum, nesterov), lr)
+    return OuterSGD(lr, momentum, nesterov)

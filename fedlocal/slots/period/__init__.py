@@ -1,14 +1,13 @@
 """Periods: the number of local steps between two synchronizations."""
 
-from fedlocal.slots.period.adacomm import AdaComm
-from fedlocal.slots.period.around import BySpeed, Grace, Quorum
+from fedlocal.slots.period.adaptive import AdaComm, BySpeed, Grace, Quorum
 from fedlocal.slots.period.base import Period
-from fedlocal.slots.period.geometric import GeometricPeriod
 from fedlocal.slots.period.schedules import (
     ConstantPeriod,
     Epochs,
     FixedTime,
     GapSet,
+    GeometricPeriod,
     StepPeriod,
     SwitchPeriod,
     check_period,

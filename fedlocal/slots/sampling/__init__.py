@@ -1,5 +1,6 @@
 """Client selection: the rules that sample the clients of a round."""
 
+from fedlocal.slots.sampling.adaptive import Importance, Oort, PowerOfChoice
 from fedlocal.slots.sampling.base import (
     Attendance,
     Candidates,
@@ -9,11 +10,7 @@ from fedlocal.slots.sampling.base import (
     cohort_size,
     smallest,
 )
-from fedlocal.slots.sampling.importance import Importance
-from fedlocal.slots.sampling.in_turn import Fixed, RoundRobin
-from fedlocal.slots.sampling.oort import Oort
-from fedlocal.slots.sampling.poisson import PoissonSampling
-from fedlocal.slots.sampling.power_of_choice import PowerOfChoice
+from fedlocal.slots.sampling.simple import Fixed, PoissonSampling, RoundRobin
 
 __all__ = [
     "Attendance",

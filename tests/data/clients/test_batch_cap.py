@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from fedlocal import Clients, Method, simulate
-from fedlocal.data.clients.batch_cap import compute_batch_cap, has_capped_batches
 from fedlocal.data.clients.batches import plan_batch_pairs, plan_batches
+from fedlocal.data.clients.clients import compute_batch_cap, has_capped_batches
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.data.clients.sequences import BatchSequences
 from fedlocal.data.held_out import hold_out_client_examples

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from fedlocal.data import digits, quadratic, synthetic
-from fedlocal.data.loaders.synthetic import INPUT_STD
+from fedlocal.data.loaders.offline import INPUT_STD
 from fedlocal.data.stratified_split import stratified_split
 
 

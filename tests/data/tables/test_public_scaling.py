@@ -5,7 +5,7 @@ from collections import Counter
 from pathlib import Path
 
 from fedlocal.data.tables import public
-from fedlocal.data.tables.public_file import read_public_column_metadata
+from fedlocal.data.tables.public import read_public_column_metadata
 
 
 def operations(count: int, folder: Path, monkeypatch) -> int:

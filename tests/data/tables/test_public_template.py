@@ -10,7 +10,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import csv, digits
 from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS
-from fedlocal.data.tables.public_file import read_public_column_metadata
+from fedlocal.data.tables.public import read_public_column_metadata
 from fedlocal.data.tables.public_template import build_column_metadata_template
 
 pytestmark = pytest.mark.extended

@@ -14,7 +14,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data import csv, read_table
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 
 
 @pytest.fixture

@@ -9,11 +9,11 @@ import pytest
 
 from fedlocal.data import csv, read_table
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
-from fedlocal.data.tables.differences import list_client_column_warnings
 from fedlocal.data.tables.machines.agreement import build_data_format_json, check_data_formats_match
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.data.tables.preparation import Preparation, parse_table_preprocessing
-from fedlocal.data.tables.public_file import read_public_column_metadata
+from fedlocal.data.tables.public import read_public_column_metadata
+from fedlocal.data.tables.units import list_client_column_warnings
 from tests.support.choices import sample
 from tests.support.data.descriptions import describe_table
 

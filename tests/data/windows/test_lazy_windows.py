@@ -13,20 +13,16 @@ from hypothesis import strategies as st
 
 from fedlocal import CrossEntropy
 from fedlocal.data import target_check, tokens
-from fedlocal.data.windows import (
-    lazy_windows,
-    scan_cache,
-    token_stream,
-    window_source,
-    window_table,
-)
+from fedlocal.data.windows import lazy_windows, window_source
+from fedlocal.data.windows import lazy_windows as window_table
+from fedlocal.data.windows import window_source as scan_cache
+from fedlocal.data.windows import window_source as token_stream
 from fedlocal.data.windows.lazy_windows import fingerprint_windows, select_rows_keeping_lazy
-from fedlocal.data.windows.token_stream import TokenStream
-from fedlocal.data.windows.window_source import WindowSource
-from fedlocal.objective.checks.padding_check import is_mean_over_examples
+from fedlocal.data.windows.window_source import TokenStream, WindowSource
+from fedlocal.objective.checks.rowwise_check import is_mean_over_examples
 from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
+from fedlocal.runtime.tracing.kernel_needs import insert_index_after_file_reads
 from fedlocal.runtime.tracing.trace import trace_function
-from fedlocal.runtime.tracing.window_reads import insert_index_after_file_reads
 from tests.support import fake_cuda
 
 CONTEXT = 4

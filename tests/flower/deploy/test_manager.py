@@ -15,8 +15,8 @@ from fedlocal.flower.deploy.submitted_app import store_app
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED, Site, SiteActivity, save_sites
 from fedlocal.migrations import FORMAT
-from fedlocal.utils.folder_lock import lock_folder
-from fedlocal.utils.run_layout import STOP
+from fedlocal.utils.files.folder_lock import lock_folder
+from fedlocal.utils.files.run_layout import STOP
 from tests.support.deploy.commands import called
 
 pytestmark = pytest.mark.extended

@@ -21,7 +21,7 @@ from fedlocal.flower.deploy.submissions import (
 )
 from fedlocal.flower.roster import load_roster
 from fedlocal.flower.sites import Site, save_sites
-from fedlocal.utils.folder_lock import lock_folder
+from fedlocal.utils.files.folder_lock import lock_folder
 from tests.support.deploy.commands import called
 from tests.support.deploy.rules import ANY_APP, set_rules
 

@@ -22,7 +22,7 @@ from fedlocal.flower.deploy.manager import manage_runs_in_background
 from fedlocal.flower.flower_internals import use_server_identity
 from fedlocal.flower.refusals import decode_refusal
 from fedlocal.report.runs import read_rows
-from fedlocal.utils.run_layout import CLIENT_MODELS, MODEL
+from fedlocal.utils.files.run_layout import CLIENT_MODELS, MODEL
 from tests.support.deploy.hosts import DEPLOY
 from tests.support.deploy.loopback import LocalDeployment
 from tests.support.deploy.rules import ANY_APP, set_rules

@@ -11,10 +11,9 @@ import pytest
 from fedlocal.flower.deploy import running_service
 from fedlocal.flower.deploy.running_service import find_supernode, format_restart_advice
 from fedlocal.flower.deploy.status import format_superlink_status, read_superlink_status
-from fedlocal.utils.folder_lock import lock_folder
-from fedlocal.utils.run_layout import LOCK
-from fedlocal.utils.source_code import get_version_with_source_hash
-from fedlocal.utils.version import __version__
+from fedlocal.utils.files.folder_lock import lock_folder
+from fedlocal.utils.files.run_layout import LOCK
+from fedlocal.utils.source_code import __version__, get_version_with_source_hash
 from tests.support.deploy.commands import called, findings, served
 
 pytestmark = pytest.mark.extended

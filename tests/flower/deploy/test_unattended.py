@@ -13,7 +13,7 @@ import pytest
 
 import fedlocal
 from fedlocal.flower.deploy.allow.app_hash import compute_app_hash
-from fedlocal.utils.version import __version__
+from fedlocal.utils.source_code import __version__
 from tests.support.deploy.hosts import LINK, deployed_hosts
 from tests.support.deploy.jobs import (
     DIGITS,

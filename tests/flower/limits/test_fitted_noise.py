@@ -15,7 +15,7 @@ from fedlocal.flower.limits.budget import (
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node
 from fedlocal.flower.server import step_record
-from fedlocal.objective.steps.site_gradients import SiteGradients
+from fedlocal.objective.steps.private_gradients import SiteGradients
 from tests.support.flower.ruled_lab import compute_filter_epsilon, write_budget
 from tests.support.flower.traffic import SECURE
 

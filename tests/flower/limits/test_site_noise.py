@@ -13,7 +13,7 @@ from scipy import stats
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.node import Node
 from fedlocal.flower.transport import NodesMissing
-from fedlocal.objective.randomness import secret_random
+from fedlocal.objective.randomness import random_ops
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.runs.results.model_privacy import read_dp_guarantee
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.extended
 def keys(monkeypatch):
     """Replace the system's keys by seeded ones, so that statistical tests cannot fail by chance."""
     source = random.Random(0)
-    monkeypatch.setattr(secret_random, "os", SimpleNamespace(urandom=source.randbytes))
+    monkeypatch.setattr(random_ops, "os", SimpleNamespace(urandom=source.randbytes))
     return source
 
 
@@ -65,13 +65,13 @@ def lose_replies(lab, count):
 
 def test_the_draws_are_chacha20(monkeypatch):
     """The stream of a zero key and nonce is test vector 1 of RFC 8439, appendix A.1."""
-    monkeypatch.setattr(secret_random, "os", SimpleNamespace(urandom=bytes))
-    words = secret_random.SecretRandom().draw_integers(2, 64)
+    monkeypatch.setattr(random_ops, "os", SimpleNamespace(urandom=bytes))
+    words = random_ops.SecretRandom().draw_integers(2, 64)
     assert words.astype("<i8").tobytes().hex() == "76b8e0ada0f13d90405d6ae55386bd28"
 
 
 def test_batches_are_poisson_samples(keys):
-    batches = [secret_random.SecretRandom().draw_subset(50, 0.2) for _ in range(4000)]
+    batches = [random_ops.SecretRandom().draw_subset(50, 0.2) for _ in range(4000)]
     sizes = [*map(len, batches)]
     assert (np.mean(sizes), np.var(sizes)) == pytest.approx((10, 8), rel=0.05)
     assert np.bincount(np.concatenate(batches)) / 4000 == pytest.approx([0.2] * 50, abs=0.025)
@@ -99,7 +99,7 @@ def test_each_site_adds_the_noise_that_the_report_states(lab, keys, uploads):
     ids=["no budget", "budget"],
 )
 def test_a_step_is_the_clipped_sum_over_the_expected_size(lab, uploads, monkeypatch, rules):
-    secret, rates = secret_random.SecretRandom, []
+    secret, rates = random_ops.SecretRandom, []
     normal, chosen = secret.draw_normal, np.array([0, 3, 4, 9, 19])
     monkeypatch.setattr(secret, "draw_normal", lambda *given: 0 * normal(*given) + 1)
     monkeypatch.setattr(secret, "draw_subset", lambda _, *given: rates.append(given) or chosen)

@@ -13,9 +13,9 @@ from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.flower.sites import PayloadCount, load_payload_byte_counts
 from fedlocal.flower.transport import NodesMissing, count_payload_bytes
-from fedlocal.utils.checksums import verify_checksum
-from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.run_layout import STOP
+from fedlocal.utils.files.checksums import verify_checksum
+from fedlocal.utils.files.reading import FileRefused
+from fedlocal.utils.files.run_layout import STOP
 from tests.support.flower.ruled_lab import PRIVATE
 from tests.support.flower.traffic import SECURE, site_of
 

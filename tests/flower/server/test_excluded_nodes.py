@@ -18,7 +18,7 @@ from fedlocal.flower.refusals import (
 from fedlocal.flower.server import site_registry
 from fedlocal.flower.sites import Stopped, load_sites
 from fedlocal.flower.transport import Machine, NodesMissing
-from fedlocal.utils.run_layout import STOP
+from fedlocal.utils.files.run_layout import STOP
 
 METHOD = "strategy=tests.support.flower.own_methods.Stateful"
 OUTDATED = r"site south cannot take part: it has fedlocal 0\.6\.0, .* runtime\.min_nodes"

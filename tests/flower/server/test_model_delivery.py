@@ -13,7 +13,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.runs.results.model_privacy import UNPROTECTED, read_dp_guarantee
-from fedlocal.utils.run_layout import STOP
+from fedlocal.utils.files.run_layout import STOP
 from tests.support.data.chats import TURNS, chat, save_tokenizer, write
 from tests.support.flower.lab import NAMES
 

@@ -13,8 +13,8 @@ from fedlocal.config.compose import compose
 from fedlocal.flower.transport import count_payload_bytes
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run_to_completion
-from fedlocal.utils.run_layout import STOP
+from fedlocal.runs.trainers import run_to_completion
+from fedlocal.utils.files.run_layout import STOP
 from tests.support.flower.lab import NAMES, Lab
 from tests.support.flower.traffic import SECURE
 

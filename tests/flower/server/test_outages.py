@@ -13,7 +13,7 @@ from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.report.selection.unfinished import read_all_runs
 from fedlocal.rounds.ledger import load_ledger
-from fedlocal.utils.version import __version__
+from fedlocal.utils.source_code import __version__
 from tests.support.flower.lab import NAMES
 
 pytestmark = pytest.mark.extended

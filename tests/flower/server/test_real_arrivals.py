@@ -21,7 +21,7 @@ from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks import checkpoints
 from fedlocal.runs.results.run_result import build_global_or_mean_model
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from tests.support.flower.delays import (
     Killed,
     delay_replies,

@@ -12,7 +12,7 @@ import pytest
 from fedlocal.flower import runtime
 from fedlocal.flower.shared.job_folder import JobFolder
 from fedlocal.runs.warnings_file import read_warnings
-from fedlocal.utils.device import MEMORY_SHARE_VARIABLE
+from fedlocal.utils.machine.device import MEMORY_SHARE_VARIABLE
 from tests.support.flower.forked_engine import forked_engines  # noqa: F401 - fixture
 from tests.support.flower.stateful_code import (
     SINGLE_USE,

@@ -9,9 +9,9 @@ from torch.nn import functional as F
 
 import fedlocal
 from fedlocal.data.lazy.structures import move_and_cast_batch
-from fedlocal.objective.checks.alignment import find_parameters_to_align
+from fedlocal.objective import construction
 from fedlocal.objective.checks.dry_run import DryRun
-from fedlocal.objective.stages import inspection
+from fedlocal.objective.checks.write_trial import find_parameters_to_align
 from strategies import fedavg
 from tests.support import fake_cuda
 
@@ -50,7 +50,7 @@ def test_such_a_parameter_is_aligned_and_trained(forward, monkeypatch):
         return fedlocal.simulate(Pooling(attend), [(X, Y)], fedavg(0.1, 2), 1, 4, **options).params
 
     # This device has no fused attention.
-    monkeypatch.setattr(inspection, "find_parameters_to_align", lambda _: {"query"})
+    monkeypatch.setattr(construction, "find_parameters_to_align", lambda _: {"query"})
     with fake_cuda.present():
         found = run("gpu").cpu()
     torch.testing.assert_close(found, run("cpu"))

@@ -10,12 +10,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import fedlocal
 from fedlocal.objective.checks import batch_checks, gradient_check
-from fedlocal.objective.checks.trial_memory import (
-    retry_with_smaller_batches,
-    run_check_or_skip_on_oom,
-)
+from fedlocal.objective.checks.dry_run import retry_with_smaller_batches, run_check_or_skip_on_oom
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.tracing.rounding import EagerReferenceCall
+from fedlocal.runtime.tracing.traced_function import EagerReferenceCall
 from strategies import fedavg
 from tests.support.choices import sample
 

@@ -13,7 +13,7 @@ from fedlocal.models import CausalLM, causal_lm, gpt
 from fedlocal.objective.network import frozen, upcasting
 from fedlocal.objective.network import model as placement
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
-from fedlocal.runs.results import shared_model
+from fedlocal.runs.results import result as shared_model
 from strategies import fedavg, flora
 from tests.support import fake_cuda
 

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from fedlocal import simulate
-from fedlocal.objective.network.uncompiled import unwrap_compiled
+from fedlocal.objective.network.model import unwrap_compiled
 from strategies import local_sgd
 
 

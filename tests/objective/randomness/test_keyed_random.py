@@ -14,7 +14,7 @@ from torchvision.ops import StochasticDepth
 
 from fedlocal import simulate
 from fedlocal.objective.randomness.keyed_random import KeyedRandomMode
-from fedlocal.objective.randomness.random_stream import KeyedStream
+from fedlocal.objective.randomness.random_ops import KeyedStream
 from fedlocal.runtime import Vmapped
 from fedlocal.vectors.rng import Purpose, derive_step_seeds
 from strategies import local_sgd, mime

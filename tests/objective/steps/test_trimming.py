@@ -12,11 +12,11 @@ from fedlocal import Checkpointing, CrossEntropy, Evaluate, simulate
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import CausalLM
+from fedlocal.objective import placement
 from fedlocal.objective.checks.trimming_check import BUCKET_LENGTHS, find_safe_padding_trimming
 from fedlocal.objective.gradients import NO_PARTS, Batch
 from fedlocal.objective.losses import cross_entropy
-from fedlocal.objective.stages import loss_choice
-from fedlocal.rounds.evaluations import batching
+from fedlocal.rounds.evaluations import model_outputs
 from fedlocal.rounds.evaluations.scoring import score_model
 from fedlocal.runtime import Loop, Vmapped, execution_plan
 from fedlocal.runtime.tracing import trace
@@ -105,7 +105,7 @@ def untrimmed(monkeypatch):
 
     def without(*given, **options):
         with monkeypatch.context() as patch:
-            patch.setattr(loss_choice, "find_safe_padding_trimming", lambda *_: None)
+            patch.setattr(placement, "find_safe_padding_trimming", lambda *_: None)
             return run(*given, **options)
 
     return without
@@ -249,7 +249,7 @@ def test_evaluations_group_examples_by_length(monkeypatch):
     SEEN.clear()
     whole = scored()
     assert [shape for shape in SEEN if shape[0] > 1] == [(9, 17), (2, 37)] and (1, 67) in SEEN
-    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 2 * 17 * TOKENS)
+    monkeypatch.setattr(model_outputs, "MAX_OUTPUT_ELEMENTS", 2 * 17 * TOKENS)
     SEEN.clear()
     assert scored() == pytest.approx(whole, rel=1e-12) and max(SEEN)[0] == 2
 
@@ -466,7 +466,7 @@ def test_a_model_that_counts_the_padding_token_of_the_data_keeps_its_bits(counte
         return simulate(model, [padded_with(40_123)], fedavg(0.1, 1), 1, **options)
 
     ours = result()
-    monkeypatch.setattr(loss_choice, "find_safe_padding_trimming", lambda *_: None)
+    monkeypatch.setattr(placement, "find_safe_padding_trimming", lambda *_: None)
     theirs = result()
     assert torch.equal(ours.params, theirs.params)
     assert_close(ours, theirs)

@@ -17,8 +17,8 @@ from fedlocal.report.figures.plots import draw_paper_figure
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
-from fedlocal.utils.checksums import write_checksums
-from fedlocal.utils.reading import read_json
+from fedlocal.utils.files.checksums import write_checksums
+from fedlocal.utils.files.reading import read_json
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
 from tests.support.report.tables import read_numbers

@@ -8,7 +8,7 @@ import pytest
 
 from fedlocal.report.command import main as report
 from fedlocal.rounds.ledger import REGION_BYTES, RegionRecord, load_ledger, save_ledger
-from fedlocal.utils.units import parse_bandwidth, parse_seconds
+from fedlocal.utils.checks import parse_bandwidth, parse_seconds
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
 

@@ -17,7 +17,7 @@ from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.tabular.results import build_paper_tables
 from fedlocal.report.tabular.table import Column, Table
-from fedlocal.utils.reading import read_json
+from fedlocal.utils.files.reading import read_json
 from tests.support.report.folders import run_folder
 from tests.support.report.tables import cells, read_texts
 

@@ -18,7 +18,7 @@ from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import create_run, read_runs
 from fedlocal.report.tabular.results import build_paper_tables
 from fedlocal.report.tabular.table import to_markdown
-from fedlocal.runs.results.training_protocol import describe_optimization_settings
+from fedlocal.runs.results.summary import describe_optimization_settings
 from tests.support.problems import ragged
 from tests.support.report.folders import amended, method_folder
 from tests.support.report.tables import read_bold, read_texts

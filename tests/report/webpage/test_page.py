@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.text import escape_control_characters
 from partitions import Partition
 from tests.support.report.drawing import no_drawing, skip_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder

@@ -10,7 +10,7 @@ from torch.nn.utils import parameters_to_vector
 import fedlocal
 from fedlocal.rounds.attacks import ALIE, Gaussian, LabelFlip, Mimic, MinMax, SignFlip
 from fedlocal.rounds.extensions.attack import ByzantineAttack
-from fedlocal.rounds.extensions.faults import DropOut
+from fedlocal.rounds.extensions.availability import DropOut
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.runs.checkpoints.checkpoint import from_plain, to_plain

@@ -9,7 +9,7 @@ from torch import nn
 
 import fedlocal
 from fedlocal import Clock
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients.clients import Clients
 from fedlocal.rounds.clock import Pareto, ShiftedExponential, Trace
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ledger import Ledger, load_ledger, save_ledger

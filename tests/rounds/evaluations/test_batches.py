@@ -10,7 +10,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, TensorDataset
 
 import fedlocal
-from fedlocal.rounds.evaluations import batch_scores, batching
+from fedlocal.rounds.evaluations import batch_scores, model_outputs
 from strategies import fedavg
 
 pytestmark = pytest.mark.extended
@@ -64,7 +64,7 @@ def record_sizes(kind, model, clients, **options):
 @pytest.mark.parametrize("call", [None, forward, flatten, compute_loss])
 @pytest.mark.parametrize(("batch_size", "largest"), [(500, 6), (4, 4)])
 def test_logits_and_batch_size_bound_a_batch(kind, call, batch_size, largest, monkeypatch):
-    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 6 * 5 * 11)
+    monkeypatch.setattr(model_outputs, "MAX_OUTPUT_ELEMENTS", 6 * 5 * 11)
     x, y = torch.randint(11, (2, 31, 5))
     evaluate = fedlocal.Evaluate(batch_size=batch_size)
     result, sizes = record_sizes(
@@ -77,7 +77,7 @@ def test_logits_and_batch_size_bound_a_batch(kind, call, batch_size, largest, mo
 
 @KINDS
 def test_a_loader_keeps_its_batches(kind, monkeypatch):
-    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 2 * 5 * 11)
+    monkeypatch.setattr(model_outputs, "MAX_OUTPUT_ELEMENTS", 2 * 5 * 11)
     x, y = torch.randint(11, (2, 31, 5))
     test = DataLoader(TensorDataset(x, y), 12)
     _, sizes = record_sizes(kind, nn.Embedding(11, 11), [(x, y)], test=test)
@@ -86,7 +86,7 @@ def test_a_loader_keeps_its_batches(kind, monkeypatch):
 
 @pytest.mark.parametrize("call", [None, flatten])
 def test_counts_and_class_weights_do_not_gather_all_logits(call, monkeypatch):
-    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 6 * 5 * 11)
+    monkeypatch.setattr(model_outputs, "MAX_OUTPUT_ELEMENTS", 6 * 5 * 11)
     monkeypatch.delattr(batch_scores.BatchScorer, "_score_together")
     x, y = torch.randint(11, (2, 31, 5))
     weights = torch.arange(1.0, 12).double()
@@ -169,7 +169,7 @@ def test_random_outputs_are_cut_unless_they_depend_on_their_batch(kind, mixes, l
 
 @KINDS
 def test_logits_bound_a_batch_of_random_outputs(kind, monkeypatch):
-    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 6 * 5 * 11)
+    monkeypatch.setattr(model_outputs, "MAX_OUTPUT_ELEMENTS", 6 * 5 * 11)
     data = tuple(torch.randint(11, (2, 31, 5)))
     model = nn.Sequential(nn.Embedding(11, 11), Shifted())
     result, sizes = record_sizes(kind, model, [data], test=data, client_test=[data])

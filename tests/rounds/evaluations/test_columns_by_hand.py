@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy
 import fedlocal
 from fedlocal import Evaluate, Goal
 from fedlocal.rounds.attacks import SignFlip
-from fedlocal.rounds.extensions.faults import DropOut
+from fedlocal.rounds.extensions.availability import DropOut
 from strategies import fedavg
 from tests.support.problems.ragged import SIZES, ragged_clients, small_model
 

@@ -11,10 +11,10 @@ from torchmetrics.classification import MulticlassRecall
 import fedlocal
 from fedlocal.objective.accuracy import PredictionRule
 from fedlocal.objective.metrics import Evaluated
-from fedlocal.rounds.client_columns import summarize_client_scores
+from fedlocal.rounds.evaluations.batch_scores import RaggedBatchConcatenator
+from fedlocal.rounds.evaluations.client_columns import summarize_client_scores
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.evaluations.unequal_batches import RaggedBatchConcatenator
 from strategies import local_sgd
 
 X = torch.randn(60, 3, generator=torch.Generator().manual_seed(0))

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 import fedlocal
 from fedlocal import CrossEntropy
 from fedlocal.objective.losses import cross_entropy
-from fedlocal.rounds.evaluations import batching
+from fedlocal.rounds.evaluations import model_outputs
 from strategies import local_sgd
 
 V, T = 11, 5
@@ -47,7 +47,7 @@ def by_hand(result, x, y):
 
 @pytest.fixture(autouse=True)
 def _parts_of_three(monkeypatch):
-    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 3 * T * V)
+    monkeypatch.setattr(model_outputs, "MAX_OUTPUT_ELEMENTS", 3 * T * V)
 
 
 @pytest.mark.parametrize("ignoring", [False, True])

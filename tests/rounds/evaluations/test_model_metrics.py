@@ -16,8 +16,8 @@ import fedlocal
 import strategies
 from fedlocal import ModelMetric
 from fedlocal.objective.network import frozen
-from fedlocal.rounds.directions import find_metric_direction, infer_higher_is_better
-from fedlocal.rounds.evaluations import batching
+from fedlocal.rounds.evaluations import model_outputs
+from fedlocal.rounds.evaluations.columns import find_metric_direction, infer_higher_is_better
 from tests.support.model_metrics import count_hits
 
 pytestmark = pytest.mark.extended
@@ -86,7 +86,7 @@ def test_personal_and_tuned_models_are_scored(kind):
 
 @KINDS
 def test_it_gets_the_evaluation_batches_of_held_out_sets_only(kind, monkeypatch):
-    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 6 * 3)
+    monkeypatch.setattr(model_outputs, "MAX_OUTPUT_ELEMENTS", 6 * 3)
     seen = []
     metric = ModelMetric(lambda model, batches: seen.append([len(y) for _, y in batches]) or 0)
     run(kind, {"sizes": metric}, 1)

@@ -27,7 +27,7 @@ from fedlocal.objective.metrics import (
 from fedlocal.rounds.evaluations.extra_metrics import compute_metric
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.results.result_files import get_final_value_if_finite
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.inner.lr_schedules import step_rate
 from strategies import fedavg, local_sgd

@@ -10,7 +10,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks.progress_bar import format_round_metrics
 from fedlocal.runs.results.run_result import build_run_result
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from fedlocal.slots.mixing import Median
 
 pytestmark = pytest.mark.extended

@@ -6,8 +6,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal.models.convolutional import cnn
-from fedlocal.models.residual import resnet20_gn
+from fedlocal.models.convolutional import cnn, resnet20_gn
 from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from strategies import local_sgd

@@ -9,12 +9,13 @@ from torch.nn.functional import cross_entropy
 
 import fedlocal
 from fedlocal.report.show import format_time_spent
-from fedlocal.rounds import in_flight, receivers, single_round, synchronous
+from fedlocal.rounds import in_flight, single_round, synchronous
+from fedlocal.rounds.cohorts import population
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import is_evaluation_due
 from fedlocal.rounds.progress import Progress
 from fedlocal.runs.callbacks.progress_checks import DurationEstimator
-from fedlocal.utils import device
+from fedlocal.utils.machine import device
 from strategies import async_local_sgd, local_sgd
 from tests.support.problems.ragged import ragged_clients, small_model
 
@@ -76,8 +77,8 @@ def test_clients_are_evaluated_once_a_round(monkeypatch):
         rounds.append(given[4])
         return SCORE(*given)
 
-    SCORE = receivers.score_clients
-    monkeypatch.setattr(receivers, "score_clients", counted)
+    SCORE = population.score_clients
+    monkeypatch.setattr(population, "score_clients", counted)
     result = simulate(client_test=ragged_clients(), evaluate=Evaluate(every=2))
     assert rounds == [2, 3] and len(result.client_scores) == len(ragged_clients())
     mean = sum(one["accuracy"] for one in result.client_scores) / len(result.client_scores)

@@ -15,8 +15,8 @@ from fedlocal.rounds.extensions.availability_trace import read_availability
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.identity import compute_run_identity
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.record.description import compute_run_identity
+from fedlocal.runs.trainers import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.sampling import Oort, PowerOfChoice, RoundRobin, Sampling, UniformSampling
 from strategies import async_local_sgd, local_sgd, scaffold, vrl_sgd

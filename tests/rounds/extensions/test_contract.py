@@ -18,8 +18,7 @@ from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.rounds.attacks import LabelFlip
 from fedlocal.rounds.extensions.availability import Markov
-from fedlocal.rounds.extensions.base import RoundHooks
-from fedlocal.rounds.extensions.contract import collect_round_hooks
+from fedlocal.rounds.extensions.base import RoundHooks, collect_round_hooks
 from fedlocal.rounds.extensions.guard import leave_out
 from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.runs.results.retimed import explain_clock_dependence

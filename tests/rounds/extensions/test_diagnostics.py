@@ -5,8 +5,8 @@ import pytest
 
 from fedlocal import Clock, DropOut
 from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal.rounds.extensions.columns import DIAGNOSTIC_COLUMNS, resolve_diagnostic_names
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.extensions.diagnostics import DIAGNOSTIC_COLUMNS, resolve_diagnostic_names
 from fedlocal.slots.compress import TopK
 from strategies.double_compression import double_compression
 from strategies.easgd import easgd

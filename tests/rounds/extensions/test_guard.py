@@ -12,9 +12,9 @@ from fedlocal import DropOut, Evaluate
 from fedlocal.rounds.extensions.guard import Guard, find_bad_updates, has_finite_norms
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.synchronous import plan_round
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
-from fedlocal.utils.folder_lock import lock_folder
+from fedlocal.utils.files.folder_lock import lock_folder
 from strategies import (
     async_local_sgd,
     choco_sgd,

@@ -13,15 +13,15 @@ from torch.nn import functional
 
 import fedlocal
 from fedlocal import Checkpointing, CrossEntropy, Evaluate, Goal
-from fedlocal.data.clients.poisson import draw_poisson_batches
-from fedlocal.objective.randomness.random_stream import KeyedStream
+from fedlocal.data.clients.batches import draw_poisson_batches
+from fedlocal.objective.randomness.random_ops import KeyedStream
 from fedlocal.objective.steps.private_gradients import PrivateGradients
+from fedlocal.rounds.cohorts.population import InProcessPopulation
 from fedlocal.rounds.extensions.availability import Markov
-from fedlocal.rounds.population import InProcessPopulation
 from fedlocal.rounds.privacy import ExamplePrivacy
+from fedlocal.rounds.privacy.base import ReleaseCounter
 from fedlocal.rounds.privacy.example import LocalBatches
-from fedlocal.rounds.privacy.resume_checks import find_restart_cause
-from fedlocal.rounds.privacy.tally import ReleaseCounter
+from fedlocal.rounds.privacy.restarts import find_restart_cause
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction
 from fedlocal.vectors.rng import draw_secret_key

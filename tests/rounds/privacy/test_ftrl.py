@@ -10,7 +10,7 @@ import torch
 
 from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.privacy import TreePrivacy
-from fedlocal.rounds.privacy.ftrl import EpochsOfCohorts
+from fedlocal.rounds.privacy.client import EpochsOfCohorts
 from fedlocal.slots import Round
 from fedlocal.slots.mixing import TreeMean, private
 from fedlocal.slots.sampling import RoundRobin, UniformSampling

@@ -23,7 +23,7 @@ from fedlocal import ClientPrivacy, ExamplePrivacy, TreePrivacy
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.migrations import upgrade
-from fedlocal.objective.randomness.random_stream import KeyedStream
+from fedlocal.objective.randomness.random_ops import KeyedStream
 from fedlocal.rounds.privacy.base import PrivateMethod
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import sample_cohort

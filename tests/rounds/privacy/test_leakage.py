@@ -24,7 +24,7 @@ from fedlocal.rounds.privacy import ClientPrivacy, ExamplePrivacy
 from fedlocal.rounds.privacy.accounting import Account
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.slots import Period
-from fedlocal.utils.checksums import write_checksums
+from fedlocal.utils.files.checksums import write_checksums
 from strategies.local_sgd import local_sgd
 from tests.support.rounds.closed_form_epsilon import gaussian_epsilon
 

@@ -16,7 +16,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.cohort import build_cohort_work
+from fedlocal.rounds.cohorts.cohort import build_cohort_work
 from fedlocal.rounds.extensions.server_training import build_server_simulation
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.privacy.restarts import (
@@ -30,7 +30,7 @@ from fedlocal.rounds.synchronous import plan_round
 from fedlocal.runs.callbacks import StopAtSignal
 from fedlocal.runs.checkpoints import private_resume
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from fedlocal.slots.mixing import PrivateMean, private
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_RUNS
 from tests.support.released import find_stored, list_stored

@@ -6,9 +6,8 @@ import pytest
 
 import strategies as s
 from fedlocal.rounds.attacks import LabelFlip
-from fedlocal.rounds.extensions.diagnostics import DIAGNOSTIC_COLUMNS
-from fedlocal.rounds.ranks.exchange import choose_rank_exchange
-from fedlocal.rounds.ranks.notice import describe_simulated_savings
+from fedlocal.rounds.extensions.columns import DIAGNOSTIC_COLUMNS
+from fedlocal.rounds.ranks.exchange import choose_rank_exchange, describe_simulated_savings
 from fedlocal.slots.compress import TopK
 from tests.support.problems import ragged
 from tests.support.rounds import attacked_runs

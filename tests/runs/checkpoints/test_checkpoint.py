@@ -13,9 +13,9 @@ from fedlocal.runs.checkpoints.checkpoint import (
     save_checkpoint,
     to_plain,
 )
-from fedlocal.runs.checkpoints.identity import compute_run_identity
-from fedlocal.runs.slot_trainer import run_to_completion
-from fedlocal.utils.run_layout import STATE
+from fedlocal.runs.record.description import compute_run_identity
+from fedlocal.runs.trainers import run_to_completion
+from fedlocal.utils.files.run_layout import STATE
 from tests.support.choices import FUZZ, sample
 from tests.support.problems.ragged import simulation
 from tests.support.strategies_in_conf import NAMES, strategy_of

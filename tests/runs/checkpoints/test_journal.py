@@ -9,9 +9,13 @@ import torch
 from fedlocal.rounds.ledger import RoundRecord, append_record
 from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints import checkpoint
-from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.journal import Journal
-from fedlocal.utils.reading import FileRefused
+from fedlocal.runs.checkpoints.checkpoint import (
+    Checkpoint,
+    Journal,
+    load_checkpoint,
+    save_checkpoint,
+)
+from fedlocal.utils.files.reading import FileRefused
 
 
 def add_round(progress, clients=(0, 1, 2), **row):

@@ -9,13 +9,13 @@ import pytest
 import fedlocal
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.rounds.privacy import ClientPrivacy
-from fedlocal.runs.checkpoints.lost_rounds import (
+from fedlocal.runs.checkpoints.private_resume import (
     bound_next_checkpoint_round,
     find_next_checkpoint_round,
 )
 from fedlocal.tracking import TensorBoardTracker
-from fedlocal.utils import folder_lock
-from fedlocal.utils.run_layout import LOCK
+from fedlocal.utils.files import folder_lock
+from fedlocal.utils.files.run_layout import LOCK
 from tests.support.rounds.private_runs import EARLY, is_epsilon_of, resume, simulate  # noqa: F401
 
 pytestmark = pytest.mark.extended

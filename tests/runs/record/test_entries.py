@@ -19,10 +19,10 @@ import fedlocal
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.runs.record.code import digest_user_code
-from fedlocal.runs.record.layers import describe_model_layers
 from fedlocal.runs.record.record import load_record, save_record
 from fedlocal.runs.record.syntax import digest_syntax_trees
-from fedlocal.utils.reading import FileRefused
+from fedlocal.runs.record.values import describe_model_layers
+from fedlocal.utils.files.reading import FileRefused
 from strategies import fedavg, vrl_sgd
 
 CLIENTS = [(torch.eye(2), torch.arange(2))] * 2

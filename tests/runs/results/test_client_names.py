@@ -7,8 +7,8 @@ import pandas as pd
 import pytest
 
 import fedlocal
-from fedlocal.runs.results.client_names import read_client_names
-from fedlocal.utils.run_layout import CLIENT_NAMES
+from fedlocal.runs.results.result_files import read_client_names
+from fedlocal.utils.files.run_layout import CLIENT_NAMES
 from tests.released.stored import write_files
 from tests.support.report.stopped_runs import PATIENTS, ROWS, stopped  # noqa: F401 - fixture
 

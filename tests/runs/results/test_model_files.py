@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 from torch.nn import functional as F
 
-from fedlocal.runs.results.save_warnings import warn_of_stale_scores
+from fedlocal.runs.results.model_files import warn_of_stale_scores
 
 pytestmark = pytest.mark.extended
 

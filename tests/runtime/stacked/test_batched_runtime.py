@@ -10,20 +10,19 @@ from torch import nn
 
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.stacked.batcher import SweepBatcher
-from fedlocal.runtime.stacked.scheduling import run_in_lockstep
-from fedlocal.runtime.stacked.varying_numbers import (
+from fedlocal.runtime.stacked.batched_runtime import (
     replace_hyperparameters,
+    run_in_lockstep,
     split_varying_and_fixed_settings,
 )
+from fedlocal.runtime.stacked.batcher import SweepBatcher
 from fedlocal.runtime.vmapped import VmappedRunner
 from fedlocal.slots import Correction, Timing
 from fedlocal.slots.component import Component
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TernGrad, TopK
 from fedlocal.slots.inner.base import ConstantRate
-from fedlocal.slots.inner.lars import LARS
 from fedlocal.slots.inner.lr_schedules import (
     CosineRate,
     ExponentialRate,
@@ -31,6 +30,7 @@ from fedlocal.slots.inner.lr_schedules import (
     StepRate,
     WarmupRate,
 )
+from fedlocal.slots.inner.sgd import LARS
 from strategies import (
     ditto,
     easgd,

@@ -3,7 +3,7 @@ from functools import partial
 
 import pytest
 
-from fedlocal.runtime.stacked.scheduling import run_in_lockstep, submit_and_wait
+from fedlocal.runtime.stacked.batched_runtime import run_in_lockstep, submit_and_wait
 
 pytestmark = pytest.mark.extended
 

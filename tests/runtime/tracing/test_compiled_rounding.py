@@ -10,8 +10,11 @@ from fedlocal import models, simulate
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing import backends, large_updates
 from fedlocal.runtime.tracing.backends import compile_graph
-from fedlocal.runtime.tracing.rounding import EagerReferenceCall
-from fedlocal.runtime.tracing.traced_function import TracedFunction, TraceMismatch
+from fedlocal.runtime.tracing.traced_function import (
+    EagerReferenceCall,
+    TracedFunction,
+    TraceMismatch,
+)
 from strategies import diloco
 from tests.support.usercode import plain
 

@@ -17,7 +17,7 @@ from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.rounds.trace_status import get_eager_fallback_reason
+from fedlocal.rounds.client.trace_status import get_eager_fallback_reason
 from fedlocal.runtime import Distributed, Vmapped, execution_plan, group_size, round_parts
 from fedlocal.runtime.tracing import backends, large_updates
 from fedlocal.runtime.tracing.trace import InPlaceCpuStep
@@ -130,7 +130,7 @@ def test_a_wrong_begin_or_end_of_a_round_is_never_used(monkeypatch, huge_from):
     def double(graph, inputs):
         return lambda *tensors: [2 * result for result in graph(*tensors)]
 
-    monkeypatch.setattr("fedlocal.rounds.trace_status._HUGE_MODEL_SIZE", huge_from)
+    monkeypatch.setattr("fedlocal.rounds.client.trace_status._HUGE_MODEL_SIZE", huge_from)
     expected = train(RECORDED if huge_from == 1 else DIRECT)
     monkeypatch.setattr(round_parts, "eager_backend", double)
     assert_equal(train(RECORDED), expected)

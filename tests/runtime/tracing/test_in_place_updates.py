@@ -14,7 +14,7 @@ from fedlocal.runtime.tracing.trace import InPlaceCpuStep
 from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.slots import Correction
 from fedlocal.slots.period import Epochs
-from fedlocal.utils.threads import TaskCanceled
+from fedlocal.utils.machine.threads import TaskCanceled
 from fedlocal.vectors.trees import leaves, scan, tree_map
 from strategies import diloco, fedavg, local_sgd, scaffold
 from tests.support.choices import sample

@@ -8,7 +8,7 @@ from torch import nn
 from torch.func import grad, vmap
 from torch.fx.experimental.proxy_tensor import make_fx
 
-from fedlocal.runtime.tracing.recorder import record_graph
+from fedlocal.runtime.tracing.trace import record_graph
 
 pytestmark = pytest.mark.extended
 

@@ -6,9 +6,9 @@ from torch import nn
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.objective.checks.trial_examples import choose_num_dry_run_examples
+from fedlocal.objective.checks.set_sample import choose_num_dry_run_examples
 from fedlocal.runs.local_run import run_to_result
-from fedlocal.runtime.tracing.recorder import record_graph
+from fedlocal.runtime.tracing.trace import record_graph
 
 
 def train(line):

@@ -9,7 +9,7 @@ from torch import nn
 from torch.func import functional_call
 from torch.nn import functional as F
 
-from fedlocal.runtime.tracing import backends, small_images
+from fedlocal.runtime.tracing import backends, convolutions
 from tests.support.runtime.convolutions import (
     DOUBLE,
     assert_equal,
@@ -24,7 +24,7 @@ def optimized(function, tensors):
     """Return the traced function, and its numbers of replaced convolutions and gradients."""
     step, nodes = optimize(function, tensors)
     return step, count_calls(
-        nodes, small_images._convolve_by_matmul, small_images._conv_backward_by_matmul
+        nodes, convolutions._convolve_by_matmul, convolutions._conv_backward_by_matmul
     )
 
 
@@ -54,8 +54,8 @@ def test_any_geometry(image, kernel, stride, padding, channels, batch, has_bias,
     tensors = tensors[: 2 + has_bias]
     function = with_gradients(lambda *at: F.conv2d(*at, stride=stride, padding=padding), wanted)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(small_images, "MAX_OUTPUT_PIXELS", 1000)
-        patch.setattr(small_images, "WEIGHTS_PER_PIXEL", 0)
+        patch.setattr(convolutions, "MAX_OUTPUT_PIXELS", 1000)
+        patch.setattr(convolutions, "WEIGHTS_PER_PIXEL", 0)
         step, replaced = optimized(function, tensors)
     assert replaced == (1, 1)
     assert_equal(step(*tensors), function(*tensors))
@@ -64,7 +64,7 @@ def test_any_geometry(image, kernel, stride, padding, channels, batch, has_bias,
 @pytest.mark.parametrize("kernel", [(1, 1), (3, 3), (1, 3), (5, 3)])
 @pytest.mark.parametrize("stride", [1, 2])
 def test_an_image_of_one_pixel_meets_only_the_center_of_the_kernel(monkeypatch, kernel, stride):
-    monkeypatch.setattr(small_images, "WEIGHTS_PER_PIXEL", 0)
+    monkeypatch.setattr(convolutions, "WEIGHTS_PER_PIXEL", 0)
     padding = [side // 2 for side in kernel]
     tensors = [torch.randn(shape, **DOUBLE) for shape in [(4, 3, 1, 1), (2, 3, *kernel), (2,)]]
     function = with_gradients(lambda *at: F.conv2d(*at, stride=stride, padding=padding))
@@ -75,7 +75,7 @@ def test_an_image_of_one_pixel_meets_only_the_center_of_the_kernel(monkeypatch, 
 
 @pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last])
 def test_group_normalization_receives_the_layout_it_was_traced_with(monkeypatch, layout):
-    monkeypatch.setattr(small_images, "WEIGHTS_PER_PIXEL", 0)
+    monkeypatch.setattr(convolutions, "WEIGHTS_PER_PIXEL", 0)
 
     def network(x, first, second):
         hidden = F.group_norm(F.conv2d(x, first, padding=1), 2)
@@ -101,7 +101,7 @@ def test_group_normalization_receives_the_layout_it_was_traced_with(monkeypatch,
     ids=["dilated", "grouped", "transposed", "1d", "3d", "25 pixels"],
 )
 def test_other_convolutions_are_left_to_torch(monkeypatch, convolve, image, weight):
-    monkeypatch.setattr(small_images, "WEIGHTS_PER_PIXEL", 0)
+    monkeypatch.setattr(convolutions, "WEIGHTS_PER_PIXEL", 0)
     tensors = [torch.randn(2, *image, **DOUBLE), torch.randn(weight, **DOUBLE)]
     step, replaced = optimized(with_gradients(convolve), tensors)
     assert replaced == (0, 0)
@@ -135,7 +135,7 @@ def test_gradients_of_resnet18_with_batch_normalization_equal_those_of_torch():
 
 @pytest.mark.extended
 def test_a_run_with_products_equals_the_plain_runtime(monkeypatch):
-    monkeypatch.setattr(small_images, "WEIGHTS_PER_PIXEL", 0)
+    monkeypatch.setattr(convolutions, "WEIGHTS_PER_PIXEL", 0)
     graphs = []
     replace = backends.use_matmul_convolutions
     monkeypatch.setattr(

@@ -10,10 +10,10 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.tracing import large_updates, temporaries
+from fedlocal.runtime.tracing import in_place_updates, large_updates
 from fedlocal.runtime.tracing.backends import eager_backend
 from fedlocal.runtime.tracing.traced_function import TracedFunction
-from fedlocal.utils.buffer_pool import BufferPool
+from fedlocal.utils.machine.buffer_pool import BufferPool
 from tests.support.large_cohorts import PeakBytes, as_if_large
 
 pytestmark = pytest.mark.extended
@@ -80,7 +80,7 @@ def test_plain_sgd_on_dense_layers_is_that_of_numpy(monkeypatch):
 
 @pytest.mark.parametrize("method", [strategies.vrl_sgd, strategies.scaffold])
 def test_large_states_are_stored_without_a_copy(method, monkeypatch):
-    for module in (large_updates, temporaries):
+    for module in (large_updates, in_place_updates):
         monkeypatch.setattr(module, "LARGE_MODEL_SIZE", 10)
     sizes, copy = [], BufferPool.copy
     monkeypatch.setattr(BufferPool, "copy", lambda p, t: sizes.append(t.numel()) or copy(p, t))

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal.runtime.tracing import backends, winograd
+from fedlocal.runtime.tracing import backends, convolutions
 from tests.support.runtime.convolutions import (
     DOUBLE,
     assert_equal,
@@ -27,13 +27,13 @@ def optimized(function, tensors):
     """Return the traced function, and its numbers of replaced convolutions and gradients."""
     step, nodes = optimize(function, tensors)
     return step, count_calls(
-        nodes, winograd._convolve_by_winograd, winograd._conv_backward_by_winograd
+        nodes, convolutions._convolve_by_winograd, convolutions._conv_backward_by_winograd
     )
 
 
 def allow_any_size(patch):
-    patch.setattr(winograd, "MIN_CHANNELS", 1)
-    patch.setattr(winograd, "MIN_TILES", 1)
+    patch.setattr(convolutions, "MIN_CHANNELS", 1)
+    patch.setattr(convolutions, "MIN_TILES", 1)
 
 
 def convolve(*tensors):
@@ -59,7 +59,7 @@ def test_any_geometry(tiles, channels, batch, block, has_bias, wanted, layout):
     function = with_gradients(convolve, wanted)
     with pytest.MonkeyPatch.context() as patch:
         allow_any_size(patch)
-        patch.setattr(winograd, "TILES_PER_BLOCK", block)
+        patch.setattr(convolutions, "TILES_PER_BLOCK", block)
         step, replaced = optimized(function, tensors)
         assert replaced == (1, 1)
         assert_equal(step(*tensors), function(*tensors))
@@ -136,5 +136,5 @@ def test_a_run_equals_the_plain_runtime(monkeypatch):
 
     assert_run_equals_loop(model)
     (step,) = graphs
-    kernels = winograd._convolve_by_winograd, winograd._conv_backward_by_winograd
+    kernels = convolutions._convolve_by_winograd, convolutions._conv_backward_by_winograd
     assert count_calls([*step.graph.nodes], *kernels) == (2, 2)

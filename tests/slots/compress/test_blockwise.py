@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 import torch
 
-import fedlocal.slots.compress.blockwise as blocks
+import fedlocal.slots.compress.base as blocks
 import fedlocal.slots.compress.sparse as sparse
-import fedlocal.utils.threads as threads
+import fedlocal.utils.machine.threads as threads
 from fedlocal.slots.compress import QSGD, Natural, RandomK, ScaledSign, TernGrad, TopK
-from fedlocal.slots.compress.blockwise import apply_in_blocks
+from fedlocal.slots.compress.base import apply_in_blocks
 from fedlocal.slots.compress.sparse import find_top_indices
 from tests.support.slots.zoo import DTYPES, bits, name, normals, tensors, uniforms
 

@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.slots.inner.lars import LARS
-from fedlocal.slots.inner.sgd import Momentum
+from fedlocal.slots.inner.sgd import LARS, Momentum
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import ParamSpec

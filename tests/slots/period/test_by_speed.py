@@ -3,7 +3,7 @@
 import pytest
 
 from fedlocal import Clock, DropOut
-from fedlocal.rounds.clock.measured_times import Trace
+from fedlocal.rounds.clock.clock import Trace
 from fedlocal.slots.period import AdaComm, BySpeed, GapSet
 from strategies import local_sgd
 from tests.support.problems.least_squares import least_squares, simulate

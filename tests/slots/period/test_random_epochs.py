@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from fedlocal.rounds.cohort import plan_local_steps
+from fedlocal.rounds.cohorts.cohort import plan_local_steps
 from fedlocal.rounds.privacy.example import build_dp_sgd_accounting_inputs
 from fedlocal.slots.period import Epochs, Quorum
 from strategies import fedavg

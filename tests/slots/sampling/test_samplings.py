@@ -15,8 +15,8 @@ from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.identity import compute_run_identity
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.record.description import compute_run_identity
+from fedlocal.runs.trainers import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.mixing import Median
 from fedlocal.slots.sampling import (
@@ -29,8 +29,11 @@ from fedlocal.slots.sampling import (
     RoundRobin,
     UniformSampling,
 )
-from fedlocal.slots.sampling.importance import compute_sampling_probabilities
-from fedlocal.slots.sampling.oort import compute_statistical_utility, compute_straggler_penalty
+from fedlocal.slots.sampling.adaptive import (
+    compute_sampling_probabilities,
+    compute_statistical_utility,
+    compute_straggler_penalty,
+)
 from fedlocal.vectors.trees import leaves
 from strategies import async_local_sgd, fedavg, local_sgd, slowmo, vrl_sgd
 from tests.support.problems import ragged

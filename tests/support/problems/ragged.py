@@ -11,8 +11,8 @@ from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.objective import Loss
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.extensions.diagnostics import Diagnostics
-from fedlocal.rounds.extensions.faults import DropOut
+from fedlocal.rounds.extensions.availability import DropOut
+from fedlocal.rounds.extensions.columns import Diagnostics
 from fedlocal.rounds.extensions.order import attach_extensions
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Loop

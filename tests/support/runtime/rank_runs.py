@@ -10,7 +10,7 @@ from torch import nn
 
 import fedlocal
 import strategies as s
-from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.runs.callbacks import Callback
 from fedlocal.runtime import Distributed, Vmapped

@@ -4,11 +4,10 @@ from dataclasses import replace
 from functools import partial
 
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
+from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime, run_in_lockstep
 from fedlocal.runtime.stacked.batcher import SweepBatcher
-from fedlocal.runtime.stacked.scheduling import run_in_lockstep
 from tests.support.problems import ragged
 from tests.support.runs import largest_difference
 

@@ -14,12 +14,12 @@ from typing import Any
 from torch import nn
 
 from fedlocal import models
-from fedlocal.models import convex
+from fedlocal.models import simple
+from fedlocal.objective import construction
 from fedlocal.objective.objective import Objective
-from fedlocal.objective.stages import inspection, verification
-from fedlocal.objective.steps.trimming import TrimmedGradient
-from fedlocal.rounds import cohort_runner
-from fedlocal.rounds.client import Client
+from fedlocal.objective.steps.batch_reader import TrimmedGradient
+from fedlocal.rounds.client.client import Client
+from fedlocal.rounds.cohorts import runner
 from fedlocal.runtime import execution_plan
 from fedlocal.vectors.trees import leaves
 
@@ -27,22 +27,22 @@ from fedlocal.vectors.trees import leaves
 def try_once() -> None:
     """Keep the outcomes of successful trials of known models."""
     for owner, name, key in (
-        (inspection, "detect_training_side_effects", _of_traits),
+        (construction, "detect_training_side_effects", _of_traits),
         (
-            inspection,
+            construction,
             "is_output_batch_independent",
             lambda model, inputs: (_model(model), inputs.shape[1:]),
         ),
         (
-            verification,
+            construction,
             "check_gradient_matches_backward",
             lambda objective, *_: _objective(objective),
         ),
-        (cohort_runner, "padding_is_exact", _of_padding),
+        (runner, "padding_is_exact", _of_padding),
         (execution_plan, "find_batching_obstacle", _of_vmap),
     ):
         setattr(owner, name, _once(getattr(owner, name), key))
-    convex.FlatLinear.tried_once = True  # type: ignore[attr-defined]
+    simple.FlatLinear.tried_once = True  # type: ignore[attr-defined]
     # Where a configuration finds it; its own module keeps the function and its example.
     models.mlp = _known(models.mlp)
 

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from fedlocal.rounds import server
 from fedlocal.slots import Correction, Strategy
-from fedlocal.slots.correction.mean_drift import MeanDriftState, encode_without_mean_drift
+from fedlocal.slots.correction.drift import MeanDriftState, encode_without_mean_drift
 from fedlocal.vectors.trees import Tree
 from strategies.vrl_sgd import DriftCorrection, DriftState, vrl_sgd
 

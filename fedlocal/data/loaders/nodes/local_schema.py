@@ -10,24 +10,23 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.hf_columns import infer_column_selection, is_hf_dataset
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.class_lists import SHARED_CLASSES_ADVICE, list_class_numberings
-from fedlocal.data.loaders.custom_arrays import ARRAY_FIELDS
-from fedlocal.data.loaders.custom_clients import is_dataset_or_loader
-from fedlocal.data.loaders.nodes.node_dataset import get_schema
-from fedlocal.data.loaders.vision.scaling import get_image_normalization
-from fedlocal.data.pixels import IMAGENET
-from fedlocal.data.tables.columns import format_name_list
-from fedlocal.data.tables.machines.class_numbering import (
+from fedlocal.data.loaders.custom_contents import ARRAY_FIELDS, is_dataset_or_loader
+from fedlocal.data.loaders.names import (
     ClassNumbering,
     check_class_numberings,
     index_class_names,
     is_partial_numbering,
 )
-from fedlocal.data.tables.machines.schema import (
+from fedlocal.data.loaders.nodes.node_dataset import get_schema
+from fedlocal.data.loaders.vision.scaling import get_image_normalization
+from fedlocal.data.pixels import IMAGENET
+from fedlocal.data.tables.columns import format_name_list
+from fedlocal.data.tables.machines.agreement import (
     Schema,
     differ_only_in_column_order,
     digest_column_names,
 )
-from fedlocal.utils.deviations import refuse_deviation
+from fedlocal.utils.run_warnings import refuse_deviation
 
 _SPLIT_DISPLAY_NAMES = ("the training set", "the test set")
 

@@ -6,14 +6,46 @@ a record to the data from which it was made changes nothing.
 """
 
 from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
+from dataclasses import replace
+from hashlib import file_digest
+from os.path import isfile
 from typing import Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
+from torch import Tensor
+from torch.utils.data import ConcatDataset, Subset
 
-from fedlocal.data.loaders.nodes.row_keys import ROW_KEY_FIELDS
-from fedlocal.data.split_constraints import Ties
+from fedlocal.data.dataset import Dataset, Ties
+from fedlocal.data.hf_columns import is_hf_dataset
+from fedlocal.data.lazy.examples import (
+    BatchRequest,
+    LazyExamples,
+    find_example_file,
+    open_lazy_dataset,
+)
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.own_generators import DatasetGenerators
+from fedlocal.data.lazy.prefetch import Prefetcher
+from fedlocal.data.lazy.stream import PairBatch, Stream
+from fedlocal.data.lazy.structures import hash_nested_values, is_flat_xy_pair
+from fedlocal.data.loaders.nodes.node_dataset import FolderDataset, FunctionDataset
+from fedlocal.data.loaders.nodes.site_function import read_example_as_batch, split_into_blocks
+from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
 from fedlocal.utils.arrays import IntArray
+
+# Digests of a row's inputs, its target, its group's name and its file's path, or 0 for none; and
+# whether the row is in the site's own test set.
+ROW_KEY_FIELDS = [
+    ("inputs", "<i8"),
+    ("target", "<i8"),
+    ("group", "<i8"),
+    ("file", "<i8"),
+    ("in_test", "?"),
+]
 
 # The sides of a row. An unused row is neither trained on nor scored.
 TRAIN = 0
@@ -32,6 +64,123 @@ _MATCH_FIELDS = (
     ["inputs"],
     ["file"],
 )
+
+
+def compute_row_fingerprints(data: Dataset) -> NDArray[Any]:
+    """Hash each of a site's examples, so that it can be recognized after the data are edited.
+
+    Returns:
+        A structured array with one entry per training example, then per test example. It has hashes
+        of the "inputs", "target", "group" name and "file" path (0 if absent), and a flag "in_test".
+    """
+    sets = [(data.x_train, data.y_train)]
+    if data.x_test is not None and data.y_test is not None:
+        sets.append((data.x_test, data.y_test))
+    keys = np.zeros(sum(len(x) for x, _ in sets), ROW_KEY_FIELDS)
+    count = len(data.x_train)
+    keys["in_test"][count:] = True
+    keys["target"] = [key for _, y in sets for key in _digest_rows(y)]
+    if files := list_example_files(data):
+        keys["file"] = [_hash_to_int(ascii(file)) for file in files]
+        keys["inputs"] = [*map(_digest_file, files)]
+    else:
+        parts = (
+            _hash_each_input(x, _find_dataset_to_reread(data, at)) for at, (x, _) in enumerate(sets)
+        )
+        keys["inputs"] = [key for part in parts for key in part]
+    if data.ties is not None and data.ties.names is not None:
+        keys["group"][:count] = [
+            _hash_to_int(ascii(name)) if name else 0 for name in data.ties.names
+        ]
+    return keys
+
+
+def list_example_files(data: Dataset) -> Sequence[str]:
+    """Return the file path of each of a site's training examples, then of each test example.
+
+    The result is empty unless every example is stored in a file of its own, as in an image folder.
+    """
+    if isinstance(data, FolderDataset):
+        return data.files
+    if not isinstance(data, FunctionDataset):
+        return ()
+    files = [find_example_file(one, row) or "" for one in data.sets for row in range(len(one))]
+    return files if len({*files}) == len(files) and all(map(isfile, files)) else ()
+
+
+def _find_dataset_to_reread(data: Dataset, split_index: int) -> Any:
+    """Return the user's original dataset if random transforms were applied in loading `data`.
+
+    The loaded tensors then depend on the order of reading, so examples must be reread from the
+    original to get stable hashes. The result is None without randomness or without an original.
+
+    Args:
+        data: A site's loaded data.
+        split_index: 0 for the training set, or 1 for the test set.
+    """
+    if isinstance(data, FunctionDataset) and data.sets:
+        if data.origin.is_random or data.origin.is_redrawn:
+            return data.sets[split_index]
+    return None
+
+
+def _hash_each_input(x: Tensor, dataset_to_reread: Any) -> Iterable[int]:
+    """Return an integer hash of each example in the inputs `x`, independent of its position.
+
+    Examples with random transforms are therefore reread with one constant seed. `dataset_to_reread`
+    is the dataset to reread if an in-memory `x` was loaded with such transforms, and None
+    otherwise.
+    """
+    if isinstance(x, StreamedInputs):
+        requests = [*map(_InputDigestRequest, split_into_blocks(x.rows))]
+        return np.concatenate([*x.stream.prefetcher.iterate(requests)])
+    if dataset_to_reread is None:
+        return _digest_rows(x)
+    rows = np.arange(len(x))
+    examples = LazyExamples([open_lazy_dataset(dataset_to_reread, "the site's data")])
+    with examples.locate_examples(BatchRequest(rows, np.zeros_like(rows))) as places:
+        return [_hash_example_input(source.read_item(row, seed)) for source, row, seed in places]
+
+
+class _InputDigestRequest(BatchRequest):
+    """A task for data-loading workers that returns a hash of each example's input, not a batch.
+
+    Random transforms get the seed 0, so an example keeps its hash if the dataset is reordered.
+    """
+
+    def read_from(self, examples: LazyExamples) -> list[int]:
+        return [
+            _hash_example_input(read_example_as_batch(examples, row, seed=0)) for row in self.rows
+        ]
+
+
+def _hash_example_input(example: Any) -> int:
+    """Hash the input of an (x, y) pair, or the whole example if it has another structure."""
+    return _hash_to_int(
+        example[0] if isinstance(example, PairBatch) or is_flat_xy_pair(example) else example
+    )
+
+
+def _digest_rows(values: Tensor) -> Iterator[int]:
+    """Yield a digest of the raw bytes of each row of a tensor."""
+    for rows in split_into_blocks(np.arange(len(values))):
+        raw = values[rows].detach().cpu().reshape(-1).view(torch.uint8).numpy()
+        yield from map(_hash_to_int, raw.reshape(len(rows), -1))
+
+
+def _digest_file(path: str) -> int:
+    """Hash a file's content, or its path if the file cannot be read."""
+    try:
+        with open(path, "rb") as file:
+            return _hash_to_int(file_digest(file, "sha256").digest())
+    except OSError:
+        # The run reports a streamed file when a batch needs it.
+        return _hash_to_int(ascii(path))
+
+
+def _hash_to_int(value: Any) -> int:
+    """Hash a value to a 60-bit integer."""
+    return int(hash_nested_values(value)[:15], 16)
 
 
 class UnknownSides(Exception):
@@ -177,3 +326,108 @@ def _find_held_out_group_rows(
     if np.isin(held_out, find_groups(split_record["side"] == TRAIN)).any():
         raise UnknownSides(MIXED_GROUP)
     return np.flatnonzero(np.isin(row_groups.groups, held_out))
+
+
+def apply_split_assignment(data: Dataset, assignment: IntArray) -> Dataset:
+    """Return a site's dataset with each row moved to its assigned training or test set.
+
+    This restores a run's earlier split after the site's data have changed. `assignment` holds
+    `TRAIN`, `TEST` or `UNUSED` (dropped) for each current training row, then for each test row.
+
+    Raises:
+        UnknownSides: A row would have to move between sets that are read in different ways.
+    """
+    x_train, y_train = _select_split(data, assignment, TRAIN)
+    x_test, y_test = _select_split(data, assignment, TEST)
+    return replace(
+        data,
+        x_train=x_train,
+        y_train=y_train,
+        x_test=x_test,
+        y_test=y_test,
+        client_ids=None,
+        client_names=None,
+        test_client_ids=None,
+        # Without a test set, one group keeps the run from drawing another hold-out.
+        ties=None if len(x_test) else Ties(np.zeros(len(x_train), np.int64)),
+    )
+
+
+def _select_split(data: Dataset, assignment: IntArray, split: int) -> tuple[Tensor, Tensor]:
+    """Return the inputs and targets of all rows that are assigned to `split`, `TRAIN` or `TEST`.
+
+    `assignment` has the new split of each current training row of `data`, then of each test row.
+    """
+    masks = np.split(assignment == split, [len(data.x_train)])
+    sets = [(data.x_train, data.y_train)]
+    if data.x_test is not None and data.y_test is not None:
+        sets.append((data.x_test, data.y_test))
+        if split == TEST:
+            sets.reverse()
+            masks.reverse()
+    x, y = sets[0]
+    if masks[1].any():
+        _check_files_can_change_split(data)
+        x = _concat_train_test_inputs(x, sets[1][0])
+        y = torch.cat([y, sets[1][1]])
+    rows = np.flatnonzero(np.concatenate(masks))
+    return select_rows_keeping_lazy(x, rows), select_rows_keeping_lazy(y, rows)
+
+
+def _check_files_can_change_split(data: Dataset) -> None:
+    """Check that example files can move between a site's training set and test set.
+
+    A moved file would keep the transforms of its old dataset, such as training augmentation.
+    Examples that are not files need no check, since they are identified by their transformed
+    values.
+
+    Raises:
+        UnknownSides: A site's data function has returned file-based training and test sets that are
+            not subsets of one dataset, so their transforms may differ.
+    """
+    if isinstance(data, FunctionDataset) and list_example_files(data):
+        if _unwrap_subsets(data.sets[0]) is not _unwrap_subsets(data.sets[1]):
+            raise UnknownSides(IMMOVABLE)
+
+
+def _unwrap_subsets(dataset: Any) -> Any:
+    """Return the underlying dataset of possibly nested `Subset`s."""
+    return _unwrap_subsets(dataset.dataset) if isinstance(dataset, Subset) else dataset
+
+
+def _concat_train_test_inputs(x: Tensor, other: Tensor) -> Tensor:
+    """Concatenate a site's training and test inputs, so that rows can move between the two sets.
+
+    Inputs that are read on demand stay lazy.
+
+    Raises:
+        UnknownSides: The two tensors differ in example shape, or are read in incompatible ways.
+    """
+    if type(x) is not type(other) or x.shape[1:] != other.shape[1:]:
+        raise UnknownSides(IMMOVABLE)
+    if not (isinstance(x, StreamedInputs) and isinstance(other, StreamedInputs)):
+        return torch.cat([x, other])
+    rows = np.concatenate([x.rows, len(x.stream.targets) + other.rows])
+    return x.create(_concat_streams(x.stream, other.stream), rows, x)
+
+
+def _concat_streams(stream: Stream, other: Stream) -> Stream:
+    """Concatenate two lazily read datasets, keeping the first one's collation and loader settings.
+
+    Raises:
+        UnknownSides: The first uses weighted sampling, or either is a Hugging Face dataset.
+    """
+    sets = [*stream.examples.sets, *other.examples.sets]
+    has_weights = sets[0].options is not None and sets[0].options.weights is not None
+    if has_weights or any(is_hf_dataset(one.items) for one in sets):
+        raise UnknownSides(IMMOVABLE)
+    generators = {id(each): each for one in sets for each in one.generators.generators}
+    items = ConcatDataset[Any]([one.items for one in sets])
+    source = replace(sets[0], items=items, generators=DatasetGenerators([*generators.values()]))
+    joined = copy(stream)
+    Stream.__init__(joined, Prefetcher(LazyExamples([source]), stream.prefetcher.workers))
+    joined.targets = torch.cat([stream.targets, other.targets])
+    joined.digest = stream.digest + other.digest
+    # No file counts as repaired after a change, so the stamps of single rows are not needed.
+    joined.row_digests = None
+    return joined

@@ -1,11 +1,14 @@
-"""Extract the texts of a JSON corpus, and warn when a structured file is read as plain text."""
+"""Read the records and texts of JSON files, and warn when such a file is read as plain text."""
 
+import json
 import re
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
-from fedlocal.data.loaders.text.json_records import JSON_SUFFIXES, read_records
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.files.packing import WIDE_CHARACTERS, WIDE_CHARACTERS_ADVICE
+from fedlocal.utils.files.reading import FileRefused, read_text
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -15,6 +18,11 @@ _JSON_START_PATTERN = re.compile(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"[^"\n]*"\s*:')
 _BINARY_SIGNATURES = (b"PAR1\x15", b"ARROW1", b"\xff\xff\xff\xff", b"PK\3\4", b"\x93NUMPY")
 _TABLE_SUFFIXES = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
 _SAMPLE_LENGTH = 1024
+
+JSON_SUFFIXES = tuple(f".{name}{gz}" for name in ("jsonl", "ndjson", "json") for gz in ("", ".gz"))
+# Between examples; files that were joined have a byte order mark there.
+_RECORD_SEPARATOR_PATTERN = re.compile(r"[\s,\ufeff]*")
+_DEFAULT_DECODER = json.JSONDecoder()
 
 
 def read_json_corpus(path: Path) -> str | None:
@@ -74,3 +82,30 @@ def warn_if_not_plain_text(path: Path, content: str | bytes) -> None:
             " separators; to train on texts alone, write them to a .txt file",
             path,
         )
+
+
+def read_records(
+    path: Path, decoder: json.JSONDecoder = _DEFAULT_DECODER
+) -> Iterator[tuple[str, Any]]:
+    """Yield ("FILE, line N", value) for each record of a JSON Lines file or a JSON array.
+
+    Raises:
+        ValueError: The file is not readable text, or has invalid JSON, whose line is reported.
+    """
+    text = read_text(path).rstrip()
+    if text.lstrip().startswith("[") and text.endswith("]"):
+        text = text.replace("[", " ", 1)[:-1]
+    line = 1
+    start = 0
+    end = 0
+    while (gap := _RECORD_SEPARATOR_PATTERN.match(text, end)) and gap.end() < len(text):
+        line = line + text.count("\n", start, gap.end())
+        start = gap.end()
+        try:
+            record, end = decoder.raw_decode(text, start)
+        except (json.JSONDecodeError, RecursionError) as error:
+            raise FileRefused(
+                f"{path}, line {line}: the example that begins here is not valid JSON ({error});"
+                " write each with json.dumps"
+            ) from None
+        yield f"{path}, line {line}", record

@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from fedlocal.migrations import FORMAT, upgrade
-from fedlocal.utils.reading import read_json, wrap_parse_errors
-from fedlocal.utils.run_layout import VOCABULARY
+from fedlocal.utils.files.reading import read_json, wrap_parse_errors
+from fedlocal.utils.files.run_layout import VOCABULARY
 
 
 @dataclass(frozen=True)

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.memory_check import check_data_fits_in_memory
-from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import FileRefused, require_regular_file, wrap_parse_errors
+from fedlocal.utils.files.reading import FileRefused, require_regular_file, wrap_parse_errors
+from fedlocal.utils.files.writing import write_atomically
 from fedlocal.utils.run_warnings import get_logger
 
 if TYPE_CHECKING:

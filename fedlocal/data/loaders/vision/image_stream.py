@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy.examples import LazyDataset, LazyExamples
+from fedlocal.data.lazy.examples import LazyDataset, LazyExamples, hash_file_names_and_sizes
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.listings import hash_file_names_and_sizes
 from fedlocal.data.lazy.stream import ExampleStream, PairBatch, concat_pair_batches
 from fedlocal.data.loaders.vision.image_cache import Color, convert_to_array, read_rgb
 from fedlocal.data.pixels import Pixels, standardize_uint8_images

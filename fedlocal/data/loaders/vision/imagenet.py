@@ -18,8 +18,8 @@ from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.data.loaders.vision.imagefolder import is_hidden
 from fedlocal.data.loaders.vision.scaling import Normalize, resolve_mean_std
 from fedlocal.data.pixels import IMAGENET
-from fedlocal.utils.reading import read_text
-from fedlocal.utils.systems import sort_paths
+from fedlocal.utils.files.reading import read_text
+from fedlocal.utils.machine.systems import sort_paths
 
 _IMAGE_SUFFIXES = {".jpeg", ".jpg", ".png"}
 _ANNOTATIONS_FILE = "val_annotations.txt"

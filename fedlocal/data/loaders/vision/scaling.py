@@ -12,8 +12,8 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.inputs import materialize_if_streamed
 from fedlocal.data.pixels import IMAGENET, Pixels, standardize_in_place
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.machine.systems import quote_argument
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.systems import quote_argument
 
 log = get_logger(__name__)
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from itertools import filterfalse
 from typing import Any
 
-from fedlocal.utils.systems import quote_argument
+from fedlocal.utils.machine.systems import quote_argument
 
 # Missing values in addition to empty cells: a question mark, and pandas' NA words. `None` is one
 # only as a class or a client.

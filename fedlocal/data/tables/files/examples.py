@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.tables.files.cells import BLANKS, clean_text, is_number
-from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.systems import quote_argument
+from fedlocal.utils.files.reading import FileRefused
+from fedlocal.utils.machine.systems import quote_argument
 
 # Options for reading a file: the keys of `Sheet.layout`, and arguments of `read_table_file`.
 ReadOptions = Mapping[str, Any]

@@ -1,23 +1,31 @@
-"""Unpack gzip files, workbooks and ARFF files to text, and Parquet files to a data frame."""
+"""Unpack gzip files, workbooks and ARFF files to text, and Parquet files to a data frame.
 
+Convert ARFF, the format of Weka and OpenML, to CSV.
+
+Source: https://waikato.github.io/weka-wiki/formats_and_processing/arff_stable/
+"""
+
+import csv
+import io
 import re
 from bisect import bisect
 from collections.abc import Callable, Mapping
 from functools import partial
+from importlib import import_module
+from itertools import accumulate
 from pathlib import Path
 from typing import Any, NamedTuple
+from zipfile import ZipFile
 
 from fedlocal.data.loaders.download import reject_unsupported_compression
-from fedlocal.data.tables.files.arff import convert_arff_to_csv
-from fedlocal.data.tables.files.excel import convert_sheet_to_csv, require_reader_package
-from fedlocal.utils.memory import read_available_memory
-from fedlocal.utils.reading import (
+from fedlocal.utils.files.reading import (
     FileRefused,
     decode_text,
     read_decompressed_bytes,
     require_regular_file,
     wrap_parse_errors,
 )
+from fedlocal.utils.machine.memory import read_available_memory
 
 EXCEL_MAGIC = b"PK\3\4"
 PARQUET_MAGIC = b"PAR1"
@@ -40,6 +48,10 @@ _FILE_SIGNATURES = {
 # Characters that no text has, except the zeros and the end-of-file mark that old programs write.
 _CONTROLS = re.compile(rb"[\x01-\x08\x0e-\x19\x1b-\x1f]")
 _SAMPLE_BYTES = 1 << 16
+
+ATTRIBUTE_NAME = re.compile(
+    r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^\s{]+)""", re.I
+)
 
 
 class Source(NamedTuple):
@@ -122,3 +134,114 @@ def read_parquet(path: Path) -> Any:
         frame = pd.read_parquet(path)
     frame.attrs = {}
     return frame.reset_index(drop=isinstance(frame.index, pd.RangeIndex))
+
+
+def convert_arff_to_csv(path: Path, content: str) -> tuple[str, int] | None:
+    """Convert an ARFF file to CSV with a header.
+
+    Returns:
+        The CSV content, and the offset to add to its line numbers to get those of the ARFF file;
+        None if the file is not ARFF.
+    """
+    head = content[: 1 << 16].split("\n")
+    first = next((line for line in head if line.strip()[:1] not in "%"), "")
+    if not re.match(r"\W*@relation\s", first, re.I):
+        return None
+    lines = content.split("\n")
+    start = next((k for k, line in enumerate(lines, 1) if re.match(r"\s*@data\b", line, re.I)), 0)
+    names = [match[1] for match in map(ATTRIBUTE_NAME.match, lines[:start]) if match]
+    rows = ["" if line.lstrip().startswith("%") else line for line in lines[start:]]
+    if any(line.lstrip().startswith("{") for line in rows[:100]):
+        raise FileRefused(f"{path}: sparse ARFF is not supported; save it as CSV in Weka")
+    text = io.StringIO()
+    quote = '"' if any(re.search(r'(^|,)\s*"', line) for line in rows) else "'"
+    cells = csv.reader(rows, quotechar=quote, escapechar="\\", skipinitialspace=True)
+    unquoted_names = [re.sub(r"\\(.)", r"\1", name.strip("'\"")) for name in names]
+    csv.writer(text, lineterminator="\n").writerows([unquoted_names, *cells])
+    return text.getvalue(), start - 1
+
+
+def require_reader_package(path: Path, package: str) -> None:
+    """Raise ModuleNotFoundError with install advice if the package that reads `path` is missing."""
+    try:
+        import_module(package)
+    except ModuleNotFoundError as error:
+        needs = f"{path} needs {package}: uv pip install 'fedlocal[tables]'"
+        raise ModuleNotFoundError(needs) from error
+
+
+def convert_sheet_to_csv(path: Path, sheet_name: str | None) -> tuple[bytes, list[int], str, str]:
+    """Convert worksheet `sheet_name` to CSV; None selects the first sheet that looks like a table.
+
+    Returns:
+        The CSV content in UTF-8; the CSV line at which each worksheet row starts; the worksheet's
+        name; and a log note on which sheet was read, or "" if only one has content.
+    """
+    import pandas as pd
+
+    require_reader_package(path, "openpyxl")
+    with wrap_parse_errors(path, "an .xlsx file", "save it as CSV"):
+        sheets = pd.read_excel(path, None, header=None, dtype=object, keep_default_na=False)
+        if _has_merged_cells(path):
+            _fill_merged_cells(path, sheets)
+        filled = {each: sheet for each, sheet in sheets.items() if sheet.size}
+        sheet_name = sheet_name or max(
+            filled, key=lambda each: _is_table(filled[each]), default=None
+        )
+        if sheet_name is None or sheet_name not in filled:
+            raise FileRefused(
+                f"{path}: holds no table" + f" in a sheet {sheet_name}" * bool(sheet_name)
+            )
+        text = (
+            filled[sheet_name]
+            .map(_pad_three_decimal_float)
+            .to_csv(None, index=False, header=False, lineterminator="\n")
+            .encode()
+        )
+    rows = (" ".join(map(str, [*row, ""])).encode() for row in filled[sheet_name].to_numpy())
+    starts = [*accumulate((len(row.splitlines()) for row in rows), initial=1)]
+    return text, starts, sheet_name, f"sheet {sheet_name} of {len(filled)}" * (len(filled) > 1)
+
+
+def _pad_three_decimal_float(cell: Any) -> Any:
+    """Rewrite a float with exactly three decimals, such as 1.234, as the string "1.2340".
+
+    The CSV parser could otherwise take the point for a thousands separator. Other cells are
+    returned unchanged.
+    """
+    if isinstance(cell, float) and re.fullmatch(r"-?\d+\.\d{3}", str(cell)):
+        return f"{cell}0"
+    return cell
+
+
+def _has_merged_cells(path: Path) -> bool:
+    """Return whether any worksheet of an .xlsx file has merged cells.
+
+    The raw XML is searched, because openpyxl's fast read-only mode does not report them.
+    """
+    with ZipFile(path) as book:
+        parts = (name for name in book.namelist() if "worksheets/" in name)
+        return any(b"mergeCell " in book.read(part) for part in parts)
+
+
+def _fill_merged_cells(path: Path, sheets: dict[str, Any]) -> None:
+    """Copy the value of each merged Excel cell down into all rows that the cell spans.
+
+    An example is a client's name that covers all of its rows. `sheets` maps the worksheet names of
+    the workbook `path` to their data frames, which are changed in place.
+    """
+    from openpyxl import load_workbook
+
+    for sheet in load_workbook(path).worksheets:
+        values = sheets[sheet.title]
+        for merged in sheet.merged_cells.ranges:
+            column = merged.min_col - 1
+            row = merged.min_row - 1
+            if row < len(values) and column < values.shape[1]:
+                values.iloc[row : merged.max_row, column] = values.iloc[row, column]
+
+
+def _is_table(sheet: Any) -> bool:
+    """Return whether a worksheet looks like a table: two or more rows have several filled cells."""
+    cells = (sheet.notna() & (sheet != "")).sum(axis=1)
+    return (cells > 1).sum() > 1

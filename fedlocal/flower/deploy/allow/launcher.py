@@ -29,7 +29,7 @@ from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
 from fedlocal.flower.deploy.allow.runtime_api import RuntimeApi, patch_message_polling
 from fedlocal.flower.deploy.task_signal import detach_standard_input, wait_for_task_signal
 from fedlocal.flower.optional_patches import skip_patch_if_target_is_gone
-from fedlocal.utils.memory import keep_one_heap
+from fedlocal.utils.machine.memory import keep_one_heap
 
 # Pauses between two polls, before and after the node has shown that it signals its tasks.
 _IDLE_SECONDS = 0.5

@@ -11,7 +11,7 @@ from fedlocal.flower.deploy.allow.literals import (
     walk_nested,
 )
 from fedlocal.flower.deploy.allow.targets import is_defined_in_app
-from fedlocal.utils.reading import read_toml
+from fedlocal.utils.files.reading import read_toml
 from fedlocal.utils.spelling import to_stored_spelling
 
 _ACCEPTED = read_toml(Path(__file__).with_name("accepted.toml"))

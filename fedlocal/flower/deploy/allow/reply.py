@@ -20,7 +20,7 @@ from fedlocal.flower.refusals import (
     encode_refusal,
 )
 from fedlocal.flower.wire_numbers import ErrorCode
-from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.text import escape_control_characters
 
 # The folder of unpacked apps, in the node's folder.
 APPS_FOLDER = "allowed-apps"

@@ -13,9 +13,9 @@ from fedlocal.flower.deploy.allow.app_hash import format_default_rules
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, ConfigValue
 from fedlocal.flower.limits.settings import KEYS as LIMIT_KEYS
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits, parse_privacy_limits
-from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.files.reading import read_toml
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.reading import read_toml
+from fedlocal.utils.text import escape_control_characters
 
 SECTION = "allow"
 KEYS = ("apps", "secure_aggregation", "scores", "settings", *LIMIT_KEYS)

@@ -33,7 +33,7 @@ from fedlocal.rounds.real_order import (
 )
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.run_layout import ARRIVALS, CHECKPOINT
+from fedlocal.utils.files.run_layout import ARRIVALS, CHECKPOINT
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

@@ -4,8 +4,8 @@ import os
 from pathlib import Path
 
 from fedlocal.rounds.clock.arrivals import HEADER, Event, format_events, read_events
-from fedlocal.utils.atomic import fsync_folder, write_atomically
-from fedlocal.utils.reading import FileRefused, read_text, wrap_parse_errors
+from fedlocal.utils.files.reading import FileRefused, read_text, wrap_parse_errors
+from fedlocal.utils.files.writing import fsync_folder, write_atomically
 
 
 class EventFile:

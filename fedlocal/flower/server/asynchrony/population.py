@@ -21,8 +21,8 @@ from fedlocal.rounds.real_order import EventSource, count_processed_events
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.run_layout import ARRIVALS
+from fedlocal.utils.files.reading import FileRefused
+from fedlocal.utils.files.run_layout import ARRIVALS
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

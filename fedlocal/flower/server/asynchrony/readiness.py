@@ -7,8 +7,8 @@ from time import monotonic
 from fedlocal.flower.server.quorum import MAX_RETRY_SECONDS
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import format_site_names
-from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.text import format_count
 
 log = get_logger(__name__)
 

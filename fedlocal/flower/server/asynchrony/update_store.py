@@ -13,9 +13,9 @@ import numpy as np
 
 from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.rounds.run_state import RoundPlan, RunState
-from fedlocal.utils.atomic import fsync_folder, write_atomically
-from fedlocal.utils.reading import wrap_parse_errors
-from fedlocal.utils.run_layout import UPDATE_PREFIX
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.run_layout import UPDATE_PREFIX
+from fedlocal.utils.files.writing import fsync_folder, write_atomically
 
 
 @dataclass(frozen=True)

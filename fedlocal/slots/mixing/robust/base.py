@@ -7,11 +7,9 @@ from typing import Any
 from torch import Tensor
 
 from fedlocal.slots.guarantees import Round
-from fedlocal.slots.mixing.robust.bucketing import Bucketing
-from fedlocal.slots.mixing.robust.coordinates import weighted_median
-from fedlocal.slots.mixing.robust.nearest_neighbour_mixing import NearestNeighbourMixing
-from fedlocal.slots.mixing.robust.pre_aggregation import Blend
-from fedlocal.slots.mixing.screening import Screening
+from fedlocal.slots.mixing.base import Screening
+from fedlocal.slots.mixing.robust.pre_aggregation import Blend, Bucketing, NearestNeighbourMixing
+from fedlocal.slots.mixing.robust.statistics import weighted_median
 from fedlocal.utils.checks import check_integer, did_you_mean
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.spelling import to_stored_spelling

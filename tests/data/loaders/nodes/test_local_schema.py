@@ -7,11 +7,12 @@ import pytest
 from fedlocal import accept
 from fedlocal.data import on_nodes
 from fedlocal.data.tables.machines.agreement import (
+    Schema,
+    add_schema_to_summary,
     build_data_format_json,
     check_data_formats_match,
     warn_of_data_format_differences,
 )
-from fedlocal.data.tables.machines.schema import Schema, add_schema_to_summary
 from tests.support.flower.site_files import write_function, write_images
 from tests.support.paths import ROOT
 

@@ -6,16 +6,16 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.nodes.resplit import apply_split_assignment
-from fedlocal.data.loaders.nodes.row_keys import ROW_KEY_FIELDS, compute_row_fingerprints
+from fedlocal.data.dataset import Dataset, Ties
 from fedlocal.data.loaders.nodes.row_sides import (
+    ROW_KEY_FIELDS,
     UnknownSides,
+    apply_split_assignment,
     carry_over_train_test_split,
+    compute_row_fingerprints,
     create_split_record,
 )
 from fedlocal.data.loaders.nodes.site_function import load_from_function
-from fedlocal.data.split_constraints import Ties
 
 # Training, held out and unused.
 SIDES = "TH-"

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from fedlocal.data import tokens
-from fedlocal.data.windows import scan_cache
+from fedlocal.data.windows import window_source
 
 EIGHT = np.random.default_rng(0).integers(8, size=4000)
 
@@ -32,7 +32,7 @@ def test_a_stated_dtype_is_read_without_a_line(dtype, caplog):
 @pytest.mark.extended
 def test_two_dtypes_of_one_file_share_neither_map_nor_scan(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(scan_cache, "MIN_CACHED_TOKENS", 1)
+    monkeypatch.setattr(window_source, "MIN_CACHED_TOKENS", 1)
     np.full(400, 1, np.uint8).tofile("a.bin")
     both = [tokens("a.bin", 4, max_tokens=100, token_dtype=one) for one in (None, "uint8")]
     assert [data.num_tokens for data in both] == [258, 2]

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fedlocal.data import huggingface, instructions, leaf, text_csv, tokens
-from fedlocal.data.loaders.text.scripts import split_unspaced_characters
+from fedlocal.data.loaders.text.vocabulary import split_unspaced_characters
 from tests.support.data.huggingface import pytestmark, table  # noqa: F401
 
 _RNG = np.random.default_rng(0)

@@ -10,7 +10,7 @@ from fedlocal.data import text, text_csv, tokens
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.stratified_split import split_off_validation_set
-from fedlocal.utils.run_layout import VOCABULARY
+from fedlocal.utils.files.run_layout import VOCABULARY
 
 WEIGHTS = Path("model.safetensors")
 

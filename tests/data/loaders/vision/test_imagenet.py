@@ -14,7 +14,7 @@ from fedlocal.data.loaders.vision.image_cache import crop, read_images
 from fedlocal.data.pixels import standardize_uint8_images
 from fedlocal.objective.augment import CropFlip
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run_to_completion
+from fedlocal.runs.trainers import run_to_completion
 from tests.support.strategies_in_conf import composed
 
 WNIDS = ("n01443537", "n01629819", "n02056570")

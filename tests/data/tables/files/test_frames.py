@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 
 from fedlocal.data.tables.files.layout import MIN_SAMPLE_BYTES
-from fedlocal.data.tables.inputs import Category
+from fedlocal.data.tables.fitting import Category
 from tests.support.data.files import (
     written,
 )

@@ -5,7 +5,7 @@ import pytest
 from fedlocal.data import csv, libsvm
 from fedlocal.data.tables.files.cells import clean_text
 from fedlocal.data.tables.files.layout import MAX_COLUMNS
-from fedlocal.utils.reading import read_numeric_table
+from fedlocal.utils.files.reading import read_numeric_table
 
 
 @pytest.mark.extended

@@ -18,11 +18,12 @@ from fedlocal.slots.mixing import (
     NormBound,
     TrimmedMean,
 )
-from fedlocal.slots.mixing.robust.coordinates import trimmed_mean, weighted_median
-from fedlocal.slots.mixing.robust.distances import (
+from fedlocal.slots.mixing.robust.statistics import (
     COLUMNS_PER_BLOCK,
     compute_distances,
     compute_squared_distances,
+    trimmed_mean,
+    weighted_median,
 )
 from tests.support.problems.least_squares import distance
 from tests.support.slots.mixing_rows import ROWS, info, result

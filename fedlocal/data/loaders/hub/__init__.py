@@ -1,0 +1,1 @@
+"""Hugging Face datasets, from the Hub or from a local folder."""

@@ -1,0 +1,1 @@
+"""Store and restore the states and models of a `fedlocal.Method`, without pickle."""

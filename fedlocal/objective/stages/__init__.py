@@ -1,1 +1,0 @@
-"""The stages of `build_objective`: placement, loss choice, inspection, assembly, verification."""

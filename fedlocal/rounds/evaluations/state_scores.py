@@ -1,0 +1,315 @@
+"""Score the global model or the clients' models of a run's state on its sets of examples."""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+import numpy as np
+from torch import Tensor
+
+from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
+from fedlocal.objective.gradients import LocalParts
+from fedlocal.rounds.evaluations.batch_scores import score_with_custom_forward
+from fedlocal.rounds.evaluations.client_columns import (
+    Columns,
+    get_client_column_directions,
+    list_client_score_names,
+    list_metric_directions,
+    summarize_client_scores,
+)
+from fedlocal.rounds.evaluations.columns import BUILT_IN_DIRECTIONS, TRAIN_OBJECTIVE
+from fedlocal.rounds.evaluations.evaluated_model import (
+    compute_client_models_lazily,
+    compute_consensus_model,
+)
+from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
+from fedlocal.rounds.evaluations.l2_term import compute_l2_term, reports_train_objective
+from fedlocal.rounds.evaluations.model_metrics import run_model_metrics_on_copies
+from fedlocal.rounds.evaluations.scoring import (
+    ClientScore,
+    Examples,
+    Scores,
+    add_perplexity,
+    score_model,
+)
+from fedlocal.rounds.ranks.group import map_clients
+from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.rng import Purpose, create_generator
+from fedlocal.vectors.trees import Tree, take
+
+
+def compute_metric_columns(
+    sim: Simulation, state: RunState, scores: Mapping[int, ClientScore] | None
+) -> Columns:
+    """Measure loss, accuracy and custom metrics after a round, and return them by column name.
+
+    `train_*`, `test_*` and `validation_*` describe the global model, or the mean model if there are
+    several. If clients keep personal parameters or buffers, these columns are means over the
+    clients' models instead, or None if the clients are remote. The train loss is then measured on
+    each client's own examples and weighted by their number; the other means are unweighted.
+
+    `client_*` are statistics of `scores`, which holds each client's results on its own test set, or
+    is None if the clients were not evaluated.
+    """
+    columns: Columns = dict.fromkeys(get_evaluation_column_directions(sim))
+    if scores is not None:
+        columns |= summarize_client_scores(sim.metrics, [*scores.values()])
+    if sim.has_personal:
+        return columns | _average_client_metrics(sim, state)
+    if sim.train is None and not any(list_held_out_sets(sim)):
+        # The consensus may need every client's model, and no example would score it.
+        return columns
+    x = compute_consensus_model(sim, state)
+    parts = LocalParts((), state.server.buffers)
+    if sim.train is not None:
+        columns |= _compute_train_loss_columns(sim, x, parts, sim.train)
+    for name, examples in list_held_out_sets(sim):
+        place = f"round {state.round_index}, {name} set"
+        columns |= _convert_scores_to_columns(
+            sim, name, _score_model(sim, x, parts, examples, place)
+        )
+    return columns
+
+
+def score_run_state(sim: Simulation, state: RunState, examples: Examples) -> Scores:
+    """Compute the loss and accuracy of a run state's model on `examples`, as on the test set.
+
+    If clients keep personal parameters or buffers, the scores are means over the non-Byzantine
+    clients' models, or {} if the clients are remote.
+    """
+    if not sim.has_personal:
+        return _score_model(
+            sim, compute_consensus_model(sim, state), LocalParts((), state.server.buffers), examples
+        )
+    models = _collect_client_models(sim, state)
+    if models is None:
+        return {}
+    return _score_honest_clients(sim, models, examples)
+
+
+def _collect_client_models(sim: Simulation, state: RunState) -> Tree:
+    """Return all clients' models as a pair: shared parameters, and personal parameters and buffers.
+
+    Both elements have one row per client. The result is None if the clients are remote, because
+    personal parameters never leave their client.
+    """
+    parts = sim.population.collect_personal_parts(sim, state)
+    return None if parts is None else (compute_client_models_lazily(sim, state), parts)
+
+
+def _iterate_client_models(models: Tree, clients: IntArray) -> Iterator[tuple[Tensor, LocalParts]]:
+    """Yield the shared parameters, and the personal parameters and buffers, of each given client.
+
+    `models` holds that pair for all clients, with one row per client id.
+    """
+    return (take(models, client) for client in clients.tolist())
+
+
+def _score_honest_clients(
+    sim: Simulation, models: Tree, examples: Examples, error_label: str | None = None
+) -> Scores:
+    """Evaluate each non-Byzantine client's model on the same examples, and average the scores.
+
+    Args:
+        sim: The run.
+        models: The shared parameters, and the personal parameters and buffers, of all clients.
+        examples: The evaluation set.
+        error_label: Names the round and the set in error messages; None skips the custom metrics.
+    """
+
+    def evaluate(clients: IntArray) -> list[Scores]:
+        return [
+            _score_model(sim, *model, examples, error_label)
+            for model in _iterate_client_models(models, clients)
+        ]
+
+    scores = map_clients(sim.population, sim.honest, evaluate)
+    return _average_scores(sim.metrics.align_scores(scores))
+
+
+def list_held_out_sets(sim: Simulation) -> Iterator[tuple[str, Examples]]:
+    """Yield the test and validation sets that the run has, with their names."""
+    for name, examples in (("test", sim.test), ("validation", sim.validation)):
+        if examples is not None:
+            yield name, examples
+
+
+def _average_client_metrics(sim: Simulation, state: RunState) -> Columns:
+    """Return the train, test and validation metrics, averaged over the clients' personal models.
+
+    Byzantine clients are excluded. The train loss is weighted by the clients' numbers of examples.
+    The result is {} if the clients are remote.
+    """
+    models = _collect_client_models(sim, state)
+    if models is None:
+        return {}
+
+    def score_clients(clients: IntArray) -> list[dict[str, float]]:
+        parts = zip(
+            _iterate_client_models(models, clients),
+            _sample_training_examples(sim, clients),
+            strict=True,
+        )
+        return [_compute_train_loss_columns(sim, *model, part) for model, part in parts]
+
+    scores = map_clients(sim.population, sim.honest, score_clients)
+    counted = [index for index, client_scores in enumerate(scores) if client_scores]
+    counts = np.array(sim.clients.counts)[sim.honest][counted]
+    columns: Columns = {
+        name: float(np.dot([scores[index][name] for index in counted], counts / counts.sum()))
+        for name in next(filter(None, scores), ())
+    }
+    for name, examples in list_held_out_sets(sim):
+        place = f"round {state.round_index}, {name} set"
+        columns |= _convert_scores_to_columns(
+            sim, name, _score_honest_clients(sim, models, examples, place)
+        )
+    return columns
+
+
+def _compute_train_loss_columns(
+    sim: Simulation, x: Tensor, parts: LocalParts, examples: Examples
+) -> dict[str, float]:
+    """Return a model's `train_loss`, and the loss plus the L2 penalty if the run reports that too.
+
+    The model has the shared parameters `x` [P] and the personal parameters and buffers `parts`. The
+    result is {} if the loss ignores every target of the examples.
+    """
+    if (loss := _score_model(sim, x, parts, examples)["loss"]) is None:
+        return {}
+    if not reports_train_objective(sim):
+        return {"train_loss": loss}
+    return {"train_loss": loss, TRAIN_OBJECTIVE: loss + compute_l2_term(sim, x, parts)}
+
+
+def _sample_training_examples(sim: Simulation, clients: IntArray) -> Iterator[Examples]:
+    """Yield a fixed random sample of each given honest client's examples, for its train loss."""
+    x = sim.objective.x
+    y = sim.objective.y
+    limit = sim.evaluate.train_examples
+    client_examples = {int(k): sim.clients.examples(int(k)) for k in sim.honest}
+    fraction = min(1.0, limit / sum(map(len, client_examples.values()))) if limit else 1.0
+    for client in clients.tolist():
+        rows = client_examples[client]
+        rng = create_generator(sim.seed, Purpose.EVALUATION, client)
+        count = max(1, round(fraction * len(rows)))
+        ids = np.sort(rng.choice(rows, count, replace=False)) if count < len(rows) else rows
+        yield Examples(select_rows_keeping_lazy(x, ids), select_rows_keeping_lazy(y, ids))
+
+
+def _score_model(
+    sim: Simulation,
+    x: Tensor,
+    parts: LocalParts,
+    examples: Examples,
+    error_label: str | None = None,
+) -> Scores:
+    """Evaluate one model on the examples, and return its scores by metric name.
+
+    Args:
+        sim: The run.
+        x: The model's shared parameters, [P].
+        parts: The model's personal parameters and buffers.
+        examples: The evaluation set.
+        error_label: Names the round and the set in error messages; None skips the custom metrics.
+    """
+    metrics = NO_METRICS if error_label is None else sim.metrics
+    objective = sim.objective
+    batch_size = sim.evaluate.batch_size
+    label = error_label or ""
+    if objective.task is None:
+        scores = score_model(objective, x, parts, examples, batch_size, sim.seed, metrics, label)
+    else:
+        result = score_with_custom_forward(
+            objective, x, parts, examples, batch_size, sim.seed, metrics, label
+        )
+        scores = result.values
+    return (
+        scores
+        if error_label is None
+        else scores | run_model_metrics_on_copies(sim, x, parts, examples, error_label)
+    )
+
+
+def _average_scores(scores: Sequence[Scores]) -> Scores:
+    """Return the mean of each metric over the models for which it is defined."""
+    names = dict.fromkeys(name for one in scores for name in one)
+    defined = {name: [s[name] for s in scores if s.get(name) is not None] for name in names}
+    return {name: float(np.mean(values)) if values else None for name, values in defined.items()}  # type: ignore[arg-type]
+
+
+def _convert_scores_to_columns(sim: Simulation, set_name: str, scores: Scores) -> Columns:
+    """Turn the scores on the evaluation set `set_name` into metric columns, such as `test_loss`.
+
+    A perplexity column is added if the run's loss defines one.
+    """
+    objective = sim.objective
+    return prefix_score_names(
+        set_name, add_perplexity(scores, objective.loss, objective.sample_targets)
+    )
+
+
+def prefix_score_names(set_name: str, scores: Scores) -> Columns:
+    """Prefix each score's name with the name of its set, as in test_loss."""
+    return {f"{set_name}_{metric}": value for metric, value in scores.items()}
+
+
+def get_evaluation_column_directions(sim: Simulation) -> dict[str, bool | None]:
+    """Map the name of each metric that an evaluation reports to whether larger values are better.
+
+    The value is None where that is unknown, as for metrics that are plain functions.
+    """
+    metrics = list_metric_directions(sim, has_evaluation_data=bool(sim.test or sim.validation))
+    columns: dict[str, bool | None] = {"train_loss": BUILT_IN_DIRECTIONS["loss"]}
+    if reports_train_objective(sim):
+        columns[TRAIN_OBJECTIVE] = False
+    for name, is_larger_better in metrics.items():
+        columns[f"test_{name}"] = is_larger_better
+    if sim.validation is not None:
+        for name, is_larger_better in metrics.items():
+            columns[f"validation_{name}"] = is_larger_better
+    for name in list_client_score_names(sim, list_metric_directions(sim)):
+        columns |= get_client_column_directions(sim.metrics, name)
+    for extension in sim.extensions:
+        columns |= extension.columns(sim)
+    return columns
+
+
+def check_needed_metrics_measurable(sim: Simulation, has_remote_clients: bool) -> None:
+    """Raise ValueError if a setting depends on a metric column that this run cannot measure.
+
+    The settings are the stopping criterion `goal.metric`, and the loss from which an adaptive
+    schedule chooses the number of local steps.
+
+    Args:
+        sim: The run.
+        has_remote_clients: Whether the clients run on other machines.
+    """
+    period = sim.strategy.period
+    empty_columns = list_unmeasurable_columns(sim, has_remote_clients)
+    parts = "the personal parts of the model" if sim.has_personal else "the training examples"
+    reason = f"is empty in every row, as {parts} stay on their machines"
+    if sim.goal.is_set and sim.goal.metric in empty_columns:
+        raise ValueError(
+            f"goal.metric={sim.goal.metric} {reason}; use goal.metric=local_loss, the loss while"
+            " clients train"
+        )
+    if period.column in empty_columns:
+        name = type(period).__name__
+        raise ValueError(f"{name} with loss={period.column} {reason}; use loss=local_loss")
+
+
+def list_unmeasurable_columns(sim: Simulation, has_remote_clients: bool) -> tuple[str, ...]:
+    """List the metric columns that stay empty, because the server lacks data or parameters.
+
+    The training loss needs the clients' examples. If the clients run on other machines
+    (`has_remote_clients`) and keep personal parameters there, the server cannot evaluate the model
+    at all.
+    """
+    if sim.has_personal and has_remote_clients:
+        return tuple(
+            name for name in get_evaluation_column_directions(sim) if not name.startswith("client_")
+        )
+    if sim.train is not None:
+        return ()
+    return ("train_loss", TRAIN_OBJECTIVE) if reports_train_objective(sim) else ("train_loss",)
