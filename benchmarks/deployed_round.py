@@ -44,11 +44,11 @@ import links
 import psutil
 from flwr.cli.build import build_fab_from_disk
 
-from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.flower.deploy.folders import create_deployment
 from fedlocal.flower.deploy.processes import find_processes_by_env_tag
+from fedlocal.flower.host.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.report.runs import read_rows
-from fedlocal.tracking.stdout import ROUND
+from fedlocal.tracking.tracker_group import ROUND
 from tests.support.deploy.loopback import LocalDeployment
 from tests.support.deploy.rules import ANY_APP, set_rules
 

@@ -17,13 +17,13 @@ import torch
 from torch import Tensor
 
 from benchmarks.timing import about, heading, line
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.rounds.evaluations.evaluated_model import compute_consensus_model
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.record.description import compute_run_identity
 from fedlocal.runs.trainers import run_to_completion
+from fedlocal.settings.compose import compose
 
 RUNS = {
     "local SGD": "strategy=local_sgd",

@@ -20,9 +20,9 @@ import torch
 
 import fedlocal
 from benchmarks.timing import about, heading, line
-from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.flower.deploy.processes import find_processes_by_env_tag
-from fedlocal.tracking.stdout import ROUND
+from fedlocal.flower.host.app_bundle import CLIENT_APP, SERVER_APP, write_app
+from fedlocal.tracking.tracker_group import ROUND
 from tests.support.deploy.loopback import LocalDeployment
 
 PROGRAM = str(Path(sys.executable).parent / "fedlocal")

@@ -21,8 +21,8 @@ from time import perf_counter
 import psutil
 
 from benchmarks.timing import about, heading, interleaved, line, ratios, timed
-from fedlocal.flower.app_bundle import write_app
-from fedlocal.flower.engine import Engine, run_app
+from fedlocal.flower.engine.engine import Engine, run_app
+from fedlocal.flower.host.app_bundle import write_app
 
 PROGRAM = str(Path(sys.executable).parent / "fedlocal")
 GRID = {"K": (4, 8), "H": (5, 10), "seed": (0, 1)}

@@ -77,9 +77,9 @@ def list_runs(setup: str, folder: Path, only: str | None) -> dict[Path, Case]:
 
 def run_on_ranks(runs: dict[Path, Case], link: Link) -> None:
     """Take part in all runs as one rank."""
-    from fedlocal.config.build import build
-    from fedlocal.config.compose import build_run_metadata, compose
+    from fedlocal.builders.run import build
     from fedlocal.jobs.run import run_follower_rank, run_job
+    from fedlocal.settings.compose import build_run_metadata, compose
     from fedlocal.tracking import NoTracker
 
     class Stopwatch(NoTracker):
@@ -104,7 +104,7 @@ def run_on_ranks(runs: dict[Path, Case], link: Link) -> None:
 
 def run_at_sites(runs: dict[Path, Case]) -> None:
     """Start a deployment, and submit one run after another."""
-    from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
+    from fedlocal.flower.host.app_bundle import CLIENT_APP, SERVER_APP, write_app
     from tests.support.deploy.loopback import LocalDeployment
 
     # A worker's socket needs a short path.
@@ -135,7 +135,7 @@ def launch(setup: str, folder: Path) -> None:
 
 def print_errors(setup: str, folder: Path) -> None:
     """Print the measured and the predicted mean round of each unseen case."""
-    from fedlocal.report.analysis.retimed import retime_runs
+    from fedlocal.report.analysis.clocks import retime_runs
     from fedlocal.report.runs import read_runs
 
     path = folder / "clock.json"

@@ -24,13 +24,13 @@ import tomli_w
 from flower_same_draws import FOLDER
 from flower_stand_ins import environment, write_all
 
-from fedlocal.flower.isolation import build_isolated_env
+from fedlocal.flower.host.isolation import build_isolated_env
 
 IN_PROCESS = "from fedlocal.flower.user_app.app_command import main; main()"
 ENGINE = """\
 import sys
 from pathlib import Path
-from fedlocal.flower.engine import Engine, run_app
+from fedlocal.flower.engine.engine import Engine, run_app
 run_app(Path(sys.argv[2]), Engine(int(sys.argv[4])))
 """
 

@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 from flower_examples import ENGINE, IN_PROCESS, Example, compare, prepare, run
 from flower_stand_ins import environment, write_all
 
-from fedlocal.flower.isolation import build_isolated_env
+from fedlocal.flower.host.isolation import build_isolated_env
 
 NAME = "quickstart-pytorch"
 PAGE = Path(__file__).with_suffix(".md")

@@ -18,8 +18,8 @@ from flwr.app import Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
-from fedlocal.flower.app_bundle import announce_end
-from fedlocal.flower.inprocess_node import isolate_random_state
+from fedlocal.flower.host.app_bundle import announce_end
+from fedlocal.flower.user_app.inprocess import isolate_random_state
 
 # Environment variable: the folder of the files.
 FOLDER = "FLOWER_EXAMPLES_MESSAGES"

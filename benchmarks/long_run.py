@@ -7,10 +7,10 @@ import argparse
 from pathlib import Path
 
 from benchmarks.timing import about, heading, line
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.rounds.progress import Progress, initial_progress
 from fedlocal.runs.trainers import run_to_completion
+from fedlocal.settings.compose import compose
 
 PAGE = 4096
 

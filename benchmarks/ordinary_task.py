@@ -42,7 +42,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import fedlocal
 from benchmarks.timing import about, heading, interleaved, line, ratios
 from fedlocal.data import digits
-from fedlocal.flower.isolation import RAY_START, build_isolated_env
+from fedlocal.flower.host.isolation import RAY_START, build_isolated_env
 from partitions.dirichlet import dirichlet
 from strategies.fedavg import fedavg
 

@@ -24,10 +24,10 @@ import numpy as np
 import torch
 
 from benchmarks.timing import about, heading, line
-from fedlocal.config.build import build
-from fedlocal.config.compose import build_run_metadata as described
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.jobs.run import run_job
+from fedlocal.settings.compose import build_run_metadata as described
+from fedlocal.settings.compose import compose
 from fedlocal.tracking import Service
 
 # Of every run, unless a row says otherwise.

@@ -16,16 +16,16 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from time import process_time
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.flower.client_app import app
-from fedlocal.flower.inprocess import InProcessGrid
-from fedlocal.flower.secure.site_keys import write_throwaway_keys
+from fedlocal.flower.secure.masks import write_throwaway_keys
 from fedlocal.flower.server.masked_population import add_secure_aggregation
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.run_start import create_site_registry, wait_for_sites
+from fedlocal.flower.user_app.inprocess import InProcessGrid
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
+from fedlocal.settings.compose import compose
 
 SITES = 3
 

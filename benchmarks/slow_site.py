@@ -21,7 +21,7 @@ import pandas as pd
 
 from benchmarks.deployed_round import limit_sites
 from benchmarks.links import run_in_namespace
-from fedlocal.flower.app_bundle import SERVER_APP, write_app
+from fedlocal.flower.host.app_bundle import SERVER_APP, write_app
 from fedlocal.utils.files.run_layout import ARRIVALS
 from tests.support.deploy.loopback import LocalDeployment
 

@@ -15,7 +15,7 @@ class ConfDetector(SearchPathPlugin):
     def manipulate_search_path(self, search_path: ConfigSearchPath) -> None:
         for entry in search_path.get_path():
             if entry.provider == "main" and _is_bundled_conf(entry.path):
-                from fedlocal.config.hydra_state import extend_hydra
+                from fedlocal.settings.hydra_state import extend_hydra
 
                 extend_hydra()
                 entry.path = "fedlocal://"

@@ -32,7 +32,7 @@ class StackedLauncher(LocalLauncher):
         return min(self.jobs_at_once, max(1, ceil(jobs / self.n_jobs)))
 
     def _run_jobs(self, jobs: Sequence[Job], signals: list[int] | None = None) -> list[JobReturn]:
-        from fedlocal.cli.stacked_sweep import train_jobs_in_lockstep
+        from fedlocal.cli.sweeps.stacked import train_jobs_in_lockstep
         from fedlocal.utils.machine.device import use_cudnn_determinism
         from fedlocal.utils.machine.interrupt import defer_signals
         from fedlocal.utils.machine.launchers import set_variables
@@ -59,7 +59,7 @@ class StackedLauncher(LocalLauncher):
     ) -> JobReturn:
         """Compose and run one job with Hydra's callbacks; `signals` collects deferred signals."""
         from fedlocal.cli.hydra_job import prepare_job_with_error_handling
-        from fedlocal.config.errors import COMPOSITION_ERRORS
+        from fedlocal.settings.errors import COMPOSITION_ERRORS
 
         assert self.hydra_context is not None and self.config is not None
         loader = self.hydra_context.config_loader

@@ -40,7 +40,7 @@ class LocalLauncher(BasicLauncher):
 
     def setup(self, *, config: DictConfig, **others: Any) -> None:
         """Refuse a typed `n_jobs` outside Linux; the jobs of a recipe run one after the other."""
-        from fedlocal.config.errors import ConfigError
+        from fedlocal.settings.errors import ConfigError
 
         super().setup(config=config, **others)
         overrides: Any = OmegaConf.to_container(config.hydra.overrides.hydra, resolve=False)
@@ -57,7 +57,7 @@ class LocalLauncher(BasicLauncher):
         from fedlocal.cli.libraries import import_libraries_and_freeze_gc
 
         import_libraries_and_freeze_gc()
-        from fedlocal.config.data import cache_datasets_across_jobs
+        from fedlocal.builders.data import cache_datasets_across_jobs
 
         jobs = [*enumerate(job_overrides, initial_job_idx)]
         size = self._choose_stack_size(len(jobs))
@@ -66,7 +66,7 @@ class LocalLauncher(BasicLauncher):
             if self.n_jobs == 1:
                 results = [self._run_jobs(stack) for stack in stacks]
             else:
-                from fedlocal.cli.processes import run_in_processes
+                from fedlocal.cli.sweeps.processes import run_in_processes
 
                 tasks = [partial(self._run_jobs, stack) for stack in stacks]
                 on_crash = partial(self._record_crashed_jobs, stacks)
@@ -91,7 +91,7 @@ class LocalLauncher(BasicLauncher):
 
             # Exit codes of a sweep's jobs are in its folder.
             self.task_function = lambda cfg: prepare_job_with_error_handling(cfg, [], signals)()
-        from fedlocal.config.errors import COMPOSITION_ERRORS
+        from fedlocal.settings.errors import COMPOSITION_ERRORS
 
         ((number, overrides),) = jobs
         try:
@@ -101,9 +101,9 @@ class LocalLauncher(BasicLauncher):
 
     def skip_invalid_job(self, job: Job, error: Exception) -> JobReturn:
         """Skip a job that cannot be composed, although each of its settings is valid alone."""
-        from fedlocal.config.errors import format_error_line
-        from fedlocal.config.known_keys import read_top_level_names
-        from fedlocal.config.overrides import list_overrides
+        from fedlocal.settings.errors import format_error_line
+        from fedlocal.settings.known_keys import read_top_level_names
+        from fedlocal.settings.overrides import list_overrides
 
         assert self.config is not None
         swept_keys = {
@@ -127,8 +127,8 @@ class LocalLauncher(BasicLauncher):
     def _record_job_failure(self, job: Job, exit_code: int, reason: str) -> JobReturn:
         """Record a failure in the sweep's folder; report completion, so that Hydra continues."""
         from fedlocal.cli.failures import record_failed_job
-        from fedlocal.cli.sweep_jobs import SUBDIR_PREFIX
-        from fedlocal.config.overrides import is_hydra_override
+        from fedlocal.cli.sweeps.jobs import SUBDIR_PREFIX
+        from fedlocal.settings.overrides import is_hydra_override
 
         assert self.config is not None
         folders = [one.removeprefix(SUBDIR_PREFIX) for one in job[1] if SUBDIR_PREFIX in one]

@@ -4,7 +4,7 @@
     https://proceedings.mlr.press/v97/haddadpour19a.html
 
 A `Strategy` cannot change the clients' data, so this module serves only `strategy=ri_sgd`, for
-which `fedlocal.config.partition` adds the copies. In Python, run `local_sgd` on a split by
+which `fedlocal.builders.partition` adds the copies. In Python, run `local_sgd` on a split by
 `partitions.redundant`.
 """
 

@@ -1,6 +1,6 @@
 # No personalized models. The keys of the other options are listed so that a sweep over companion
 # can set them.
-_target_: fedlocal.config.components.nothing
+_target_: fedlocal.builders.components.nothing
 pull: 1.0
 own_lr: null
 momentum: 0.0

@@ -1,6 +1,6 @@
 # Keeps the strategy's own aggregation. The keys of the robust rules are listed so that a sweep over
 # mixing can set them.
-_target_: fedlocal.config.components.nothing
+_target_: fedlocal.builders.components.nothing
 f: null
 before: []
 weights: uniform

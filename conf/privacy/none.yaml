@@ -1,6 +1,6 @@
 # No differential privacy. The keys of the other options are listed so that a sweep over privacy can
 # set them.
-_target_: fedlocal.config.components.nothing
+_target_: fedlocal.builders.components.nothing
 clip: 1.0
 noise: null
 epsilon: null

@@ -9,21 +9,21 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.api.batch_needs import check_batch_compatibility
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.api.evaluation_sets import move_datasets_to_device
-from fedlocal.api.method_checks import check_method_subclass, check_method_supports_settings
 from fedlocal.api.method_protocol import (
     apply_data_attack,
+    check_method_subclass,
+    check_method_supports_settings,
     complete_method_run_settings,
     create_update_converter,
 )
-from fedlocal.api.model_warnings import (
-    warn_of_ignored_lightning_hooks,
-    warn_of_lost_eval_mode,
+from fedlocal.api.objective_setup import warn_of_ignored_lightning_hooks, warn_of_lost_eval_mode
+from fedlocal.api.run_checks import (
+    adapt_fitted_clock_to_run,
+    check_batch_compatibility,
+    check_clock_fits_client_count,
 )
-from fedlocal.api.run_checks import adapt_fitted_clock_to_run, check_clock_fits_client_count
-from fedlocal.api.run_data import open_run_datasets
+from fedlocal.api.run_data import move_datasets_to_device, open_run_datasets
 from fedlocal.api.scoring_trial import ScoringDryRun
 from fedlocal.api.task_trial import create_template_tensor, infer_task_and_loss
 from fedlocal.data.arrays import as_tensor, match_device_and_float_dtype

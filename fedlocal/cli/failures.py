@@ -12,8 +12,8 @@ from typing import Any
 
 from hydra.types import RunMode
 
-from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.jobs.job_names import format_varying_settings
+from fedlocal.settings.errors import ConfigError, format_error_line
 from fedlocal.utils.checks import HookError, RankError, did_you_mean, list_causes
 from fedlocal.utils.files.folder_lock import is_folder_locked
 from fedlocal.utils.files.run_layout import (

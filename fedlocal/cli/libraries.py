@@ -28,7 +28,7 @@ def import_libraries_and_freeze_gc() -> None:
         return
     gc.disable()
     try:
-        import_module("fedlocal.config.build")
+        import_module("fedlocal.builders.run")
         gc.freeze()
         # Extension modules report the objects that the last collection leaves.
         atexit.register(gc.unfreeze)

@@ -15,8 +15,11 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.cli.failures import print_notice
-from fedlocal.config.errors import ConfigError, format_error_line
-from fedlocal.config.overrides import (
+from fedlocal.jobs.provenance import has_rounds, load_origin
+from fedlocal.jobs.stored_settings import LENGTH_KEYS, locate_stored_run
+from fedlocal.migrations import upgrade
+from fedlocal.settings.errors import ConfigError, format_error_line
+from fedlocal.settings.overrides import (
     PLACE_KEYS,
     STORED_CONF_KEY,
     STRICT_KEY,
@@ -24,9 +27,6 @@ from fedlocal.config.overrides import (
     quote_for_hydra,
     read_search_path,
 )
-from fedlocal.jobs.provenance import has_rounds, load_origin
-from fedlocal.jobs.stored_settings import LENGTH_KEYS, locate_stored_run
-from fedlocal.migrations import upgrade
 from fedlocal.utils.files.reading import wrap_parse_errors
 from fedlocal.utils.files.run_layout import ERROR, HYDRA_RECORDS, ORIGIN, STORED_CONF, SWEEP
 from fedlocal.utils.machine.launchers import (

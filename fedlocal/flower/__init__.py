@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from fedlocal.utils.lazy_imports import create_lazy_exports
 
 if TYPE_CHECKING:
+    from fedlocal.flower.engine.runtime import FlowerEngine
     from fedlocal.flower.fedlocal_strategy import FedLocal
-    from fedlocal.flower.inprocess import run_in_process
-    from fedlocal.flower.runtime import FlowerEngine
+    from fedlocal.flower.user_app.inprocess import run_in_process
     from fedlocal.flower.user_app.method_strategy import strategy_of
     from fedlocal.flower.user_app.training_loop import LocalRound, local_round
 
@@ -21,10 +21,10 @@ __all__ = ["FedLocal", "FlowerEngine", "LocalRound", "local_round", "run_in_proc
 
 HOMES = {
     "FedLocal": "fedlocal_strategy",
-    "FlowerEngine": "runtime",
+    "FlowerEngine": "engine.runtime",
     "LocalRound": "user_app.training_loop",
     "local_round": "user_app.training_loop",
-    "run_in_process": "inprocess",
+    "run_in_process": "user_app.inprocess",
     "strategy_of": "user_app.method_strategy",
 }
 

@@ -3,17 +3,20 @@
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from fedlocal.flower.client.node_request import (
+from fedlocal.flower.limits.settings import read_privacy_limits
+from fedlocal.flower.node.request import (
     build_node_request,
     find_warnings_folder,
     find_worker_folder,
     read_site_settings,
 )
-from fedlocal.flower.client.worker import call_in_worker, echo_worker_log
-from fedlocal.flower.inline_payloads import inline_payloads, restore_inlined_payloads
-from fedlocal.flower.limits.settings import read_privacy_limits
-from fedlocal.flower.merged_records import merge_records
-from fedlocal.flower.refusals import (
+from fedlocal.flower.node.worker import call_in_worker, echo_worker_log
+from fedlocal.flower.protocol.plain_records import (
+    inline_payloads,
+    merge_records,
+    restore_inlined_payloads,
+)
+from fedlocal.flower.protocol.refusals import (
     REQUEST_FAILED,
     Refused,
     add_site_name_and_version,
@@ -25,7 +28,7 @@ from fedlocal.utils.run_warnings import collect_warnings
 app = ClientApp()
 
 # Imported where it runs: in this process, or in the node's worker.
-HANDLER_ENTRY_POINT = "fedlocal.flower.client.handlers:answer"
+HANDLER_ENTRY_POINT = "fedlocal.flower.node.handlers:answer"
 
 
 @app.query()

@@ -7,8 +7,8 @@ from typing import Any
 
 from omegaconf import OmegaConf
 
-from fedlocal.config.overrides import is_hydra_override, override_key
-from fedlocal.config.per_strategy import drop_per_strategy_overrides, parse_strategy_setting
+from fedlocal.settings.overrides import is_hydra_override, override_key
+from fedlocal.settings.per_strategy import drop_per_strategy_overrides, parse_strategy_setting
 from fedlocal.utils.files.reading import read_modification_time
 from fedlocal.utils.files.run_layout import SWEEP
 from fedlocal.utils.flat_config import to_effective_overrides

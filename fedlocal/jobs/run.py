@@ -8,11 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fedlocal.config.compose import ComposedConfig
-from fedlocal.config.errors import ConfigError
-from fedlocal.config.job import Job
-from fedlocal.config.run_banner import print_run_banner, print_sweep_banner
-from fedlocal.config.unused_settings import fill_step_counts
+from fedlocal.builders.job import Job, print_run_banner, print_sweep_banner
 from fedlocal.data.lazy.prefetch import prefetch_worker_scope
 from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.jobs.provenance import create_origin
@@ -39,9 +35,11 @@ from fedlocal.runs.scoring_record import attach_scoring_record, update_scoring_r
 from fedlocal.runs.trainers import MethodTrainer, SlotTrainer
 from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.runtime.thread_count import auto_set_thread_count
+from fedlocal.settings.compose import ComposedConfig
+from fedlocal.settings.errors import ConfigError
+from fedlocal.settings.unused_settings import fill_step_counts
 from fedlocal.tracking import Tracking
-from fedlocal.tracking.disclosure import restrict_config
-from fedlocal.tracking.tracker import shorten_name
+from fedlocal.tracking.tracker import restrict_config, shorten_name
 from fedlocal.utils.checks import RankError
 from fedlocal.utils.files.folder_lock import lock_folder
 from fedlocal.utils.files.reading import FileRefused

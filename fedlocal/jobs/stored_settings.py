@@ -16,19 +16,28 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.compose import ComposedConfig, compose_overrides
-from fedlocal.config.errors import ConfigError
-from fedlocal.config.hydra_state import imitate_job
-from fedlocal.config.key_roles import Role, has_role, list_keys
-from fedlocal.config.known_keys import is_builtin_target, is_primary_key
-from fedlocal.config.named_clients import (
+from fedlocal.jobs.provenance import (
+    SITE_REPORTED_KEYS,
+    TARGET,
+    has_rounds,
+    is_same_setting,
+    load_origin,
+)
+from fedlocal.migrations.releases import has_all_keys
+from fedlocal.migrations.rules import SPLIT_RULE
+from fedlocal.settings.compose import ComposedConfig, compose_overrides
+from fedlocal.settings.errors import ConfigError
+from fedlocal.settings.hydra_state import imitate_job
+from fedlocal.settings.key_roles import Role, has_role, list_keys
+from fedlocal.settings.known_keys import is_builtin_target, is_primary_key
+from fedlocal.settings.named_clients import (
     CSV_TARGET,
     DATA_DERIVED_KEY,
     NATURAL_TARGET,
     pop_data_derived_settings,
     use_natural_partition,
 )
-from fedlocal.config.overrides import (
+from fedlocal.settings.overrides import (
     STORED_RUN_KEY,
     STRICT_KEY,
     delete_key,
@@ -40,19 +49,10 @@ from fedlocal.config.overrides import (
     quote_for_hydra,
     select_value,
 )
-from fedlocal.config.protocol import PUBLISHED_RECORD_KEY, record_changes_from_paper
-from fedlocal.config.schedule_horizon import BY_STEPS_KEY, DECAY_STEPS_KEY, DEFAULT_HORIZONS
-from fedlocal.config.typed_files import check_dotted_keys
-from fedlocal.config.unused_settings import find_unused_lr_and_step_settings
-from fedlocal.jobs.provenance import (
-    SITE_REPORTED_KEYS,
-    TARGET,
-    has_rounds,
-    is_same_setting,
-    load_origin,
-)
-from fedlocal.migrations.releases import has_all_keys
-from fedlocal.migrations.rules import SPLIT_RULE
+from fedlocal.settings.protocol import PUBLISHED_RECORD_KEY, record_changes_from_paper
+from fedlocal.settings.schedule_horizon import BY_STEPS_KEY, DECAY_STEPS_KEY, DEFAULT_HORIZONS
+from fedlocal.settings.typed_files import check_dotted_keys
+from fedlocal.settings.unused_settings import find_unused_lr_and_step_settings
 from fedlocal.utils.files.run_layout import CHECKPOINT, ORIGIN, PREPARATION
 from fedlocal.utils.files.writing import uses_differential_privacy
 from fedlocal.utils.flat_config import flatten, is_non_cpu_device_setting
@@ -222,7 +222,7 @@ def load_stored_settings(job: ComposedConfig, folder: Path) -> list[str] | None:
     has_split = has_rounds(folder) or uses_differential_privacy(cfg)
     if SPLIT_RULE in run.origin.superseded_rules and has_split:
         # It imports torch, which help and completion do not need.
-        from fedlocal.config.partition import add_stored_partition
+        from fedlocal.builders.partition import add_stored_partition
 
         add_stored_partition(cfg, folder)
     return [*lines.values()]

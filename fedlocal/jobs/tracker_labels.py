@@ -6,12 +6,12 @@ from typing import Any
 
 from omegaconf import OmegaConf
 
-from fedlocal.config.compose import ComposedConfig, build_config_for_trackers, compose_overrides
-from fedlocal.config.key_roles import Role, has_role
-from fedlocal.config.option_files import OptionFiles
-from fedlocal.config.overrides import format_override_value, select_value
 from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.jobs.stored_settings import resolve_settings
+from fedlocal.settings.compose import ComposedConfig, build_config_for_trackers, compose_overrides
+from fedlocal.settings.key_roles import Role, has_role
+from fedlocal.settings.option_files import OptionFiles
+from fedlocal.settings.overrides import format_override_value, select_value
 from fedlocal.tracking.tracker import CONFIG_LABEL, FULL_NAME, load_tracker_name, shorten_name
 from fedlocal.utils.flat_config import is_non_cpu_device_setting
 from fedlocal.utils.run_warnings import silence_warnings

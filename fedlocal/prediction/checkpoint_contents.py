@@ -8,16 +8,15 @@ from typing import Any
 from omegaconf import DictConfig
 from torch import Tensor, nn
 
-from fedlocal.config.build import USER_ERRORS
-from fedlocal.config.checkpoint_weights import StoredWeights
-from fedlocal.config.data import build_dataset
-from fedlocal.config.model import build_model_factory
-from fedlocal.config.target_lookup import working_directory_on_sys_path
-from fedlocal.config.user_modules import preserve_sys_modules
+from fedlocal.builders.data import build_dataset
+from fedlocal.builders.initial_weights import StoredWeights
+from fedlocal.builders.model import build_model_factory
+from fedlocal.builders.run import USER_ERRORS
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary
 from fedlocal.migrations.weights import Sizes, infer_model_sizes
-from fedlocal.prediction.new_inputs import get_input_shape_and_classes, read_preprocessing
+from fedlocal.prediction.new_examples import get_input_shape_and_classes, read_preprocessing
 from fedlocal.prediction.trained import build_untrained_model
+from fedlocal.settings.target_lookup import preserve_sys_modules, working_directory_on_sys_path
 from fedlocal.utils.checks import check_types
 from fedlocal.utils.files.run_layout import VOCABULARY
 from fedlocal.utils.run_warnings import suppress_warnings

@@ -16,19 +16,16 @@ from typing import Any
 import torch
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.build import UNRECORDED, build
-from fedlocal.config.checkpoint_weights import read_run_config
-from fedlocal.config.errors import ConfigError
-from fedlocal.config.job import Job
-from fedlocal.config.named_clients import CSV_TARGET
-from fedlocal.config.partition import add_stored_partition
-from fedlocal.config.user_modules import preserve_sys_modules
+from fedlocal.builders.initial_weights import read_run_config
+from fedlocal.builders.job import Job
+from fedlocal.builders.partition import add_stored_partition
+from fedlocal.builders.run import UNRECORDED, build
 from fedlocal.data.clients.batches import list_batch_sizes
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.tables.preparation import Preparation, read_table_preprocessing
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
-from fedlocal.prediction.new_inputs import get_input_shape_and_classes, read_preprocessing
+from fedlocal.prediction.new_examples import get_input_shape_and_classes, read_preprocessing
 from fedlocal.report.runs import read_hydra_yaml
 from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import (
@@ -40,6 +37,9 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
 from fedlocal.runs.record.description import digest_run_data, update_data_digest
 from fedlocal.runs.trainers import create_trainer
+from fedlocal.settings.errors import ConfigError
+from fedlocal.settings.named_clients import CSV_TARGET
+from fedlocal.settings.target_lookup import preserve_sys_modules
 from fedlocal.slots.capabilities import LearnsOnReceipt
 from fedlocal.utils.files.run_layout import CHECKPOINT, CLIENT_NAMES, IMAGE_FORMAT, PREPARATION
 from fedlocal.utils.run_warnings import get_logger

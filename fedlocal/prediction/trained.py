@@ -14,30 +14,30 @@ from omegaconf import DictConfig, OmegaConf
 from safetensors.torch import load_file
 from torch import nn
 
-from fedlocal.config.initial_weights import load_weights
-from fedlocal.config.model import (
+from fedlocal.builders.initial_weights import load_weights
+from fedlocal.builders.model import (
     build_image_normalization_kwargs,
     build_model_factory,
     has_client_id_parameter,
     select_model_arguments,
 )
-from fedlocal.config.target_lookup import build_callable, working_directory_on_sys_path
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.objective.criteria import BinaryCrossEntropy
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.prediction.checkpoint_model import export_checkpoint_for_prediction
-from fedlocal.prediction.new_inputs import (
+from fedlocal.prediction.new_examples import (
     PredictionInputs,
+    compute_prediction_outputs,
     read_prediction_inputs,
     read_preprocessing,
 )
-from fedlocal.prediction.new_outputs import compute_prediction_outputs
 from fedlocal.report.runs import find_folders_containing, read_runs
 from fedlocal.runs.results.method_result import get_client_model_path
 from fedlocal.runs.results.model_files import check_not_adapter_only
 from fedlocal.runs.results.result_files import read_client_names
 from fedlocal.runs.results.site_folder import read_site_model_info
+from fedlocal.settings.target_lookup import build_callable, working_directory_on_sys_path
 from fedlocal.utils.checks import check_types
 from fedlocal.utils.files.checksums import verify_checksum
 from fedlocal.utils.files.run_layout import (

@@ -8,9 +8,6 @@ from math import isclose
 from pathlib import Path
 from typing import Any
 
-from fedlocal.config.key_roles import MATCHED_JOBS
-from fedlocal.config.overrides import is_under_any_key, override_key, read_search_path
-from fedlocal.config.per_strategy import PER_STRATEGY, drop_per_strategy_overrides
 from fedlocal.migrations import read_stored
 from fedlocal.report.analysis.series import Row
 from fedlocal.report.notes.keys import note_implied_keys
@@ -28,6 +25,9 @@ from fedlocal.report.show import (
 from fedlocal.report.tabular.chosen_values import build_chosen_table
 from fedlocal.report.tabular.csv_files import tabulate_runs
 from fedlocal.report.tabular.results import build_paper_tables
+from fedlocal.settings.key_roles import MATCHED_JOBS
+from fedlocal.settings.overrides import is_under_any_key, override_key, read_search_path
+from fedlocal.settings.per_strategy import PER_STRATEGY, drop_per_strategy_overrides
 from fedlocal.utils.files.run_layout import ORIGIN
 from fedlocal.utils.machine.systems import format_command
 from fedlocal.utils.outputs import show_lines

@@ -6,18 +6,17 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal.config.overrides import is_under_any_key
 from fedlocal.report.analysis import comparable, tuning
 from fedlocal.report.analysis.clocks import describe_time_source
-from fedlocal.report.analysis.goals import (
+from fedlocal.report.analysis.predictions import split_groups_by_test_client
+from fedlocal.report.analysis.results import (
     TARGET_COSTS,
+    Results,
     Target,
     choose_target_accuracy,
     find_common_target,
     list_budget_notes,
 )
-from fedlocal.report.analysis.predictions import split_groups_by_test_client
-from fedlocal.report.analysis.results import Results
 from fedlocal.report.analysis.series import AXES, read_selected_scores
 from fedlocal.report.choices import Choice
 from fedlocal.report.figures.heat_maps import choose_heat_map_keys, choose_heat_map_metric
@@ -26,11 +25,15 @@ from fedlocal.report.names import DisplayNames, name_own_methods, parse_labels
 from fedlocal.report.notes import protocols
 from fedlocal.report.notes import runs as run_notes
 from fedlocal.report.notes.keys import note_identical_weights, note_unapplied_keys
-from fedlocal.report.notes.provenance import note_provenance, note_superseded_rules
+from fedlocal.report.notes.runs import note_provenance, note_superseded_rules
 from fedlocal.report.runs import FinishedRun, add_to_summary
 from fedlocal.report.selection import baselines, versions
-from fedlocal.report.selection.columns import list_stated_keys, mark_per_strategy_keys
-from fedlocal.report.selection.conditions import ComparisonKeys, split_comparison_keys
+from fedlocal.report.selection.columns import (
+    ComparisonKeys,
+    list_stated_keys,
+    mark_per_strategy_keys,
+    split_comparison_keys,
+)
 from fedlocal.report.selection.groups import (
     Group,
     add_selected_conditions,
@@ -38,9 +41,10 @@ from fedlocal.report.selection.groups import (
     list_settings,
     mark_missing_runs,
 )
-from fedlocal.report.selection.lengths import drop_unused_round_limits, mark_original_lengths
+from fedlocal.report.selection.versions import drop_unused_round_limits, mark_original_lengths
 from fedlocal.report.settings import REPEAT
 from fedlocal.report.tabular.published import PublishedComparison, compare_with_published
+from fedlocal.settings.overrides import is_under_any_key
 
 AUTOMATIC_TARGET = (
     "the best accuracy that at least half of the configurations reach with all their seeds, rounded"
@@ -249,7 +253,7 @@ def _prepare_runs(
     clock_notes = list[str]()
     if options.clock:
         # A clock imports torch.
-        from fedlocal.report.analysis.retimed import retime_runs
+        from fedlocal.report.analysis.clocks import retime_runs
 
         runs, clock_notes = retime_runs(runs, options.clock)
     runs, metric_notes = comparable.drop_incomparable_metrics(mark_per_strategy_keys(runs))

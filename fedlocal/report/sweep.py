@@ -7,8 +7,8 @@ from typing import Any
 from hydra.experimental.callback import Callback
 from omegaconf import DictConfig
 
-from fedlocal.config.search import tolerate_failed_last_grid_trial
 from fedlocal.migrations import FORMAT
+from fedlocal.settings.search import tolerate_failed_last_grid_trial
 from fedlocal.utils.files.reading import FileRefused
 from fedlocal.utils.files.run_layout import FAILED, SUMMARY
 from fedlocal.utils.files.writing import delete_file

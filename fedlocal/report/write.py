@@ -3,12 +3,11 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedlocal.report.analysis.goals import TARGET_COSTS
 from fedlocal.report.analysis.predictions import (
     list_prediction_metrics,
     split_groups_by_test_client,
 )
-from fedlocal.report.analysis.results import Measure
+from fedlocal.report.analysis.results import TARGET_COSTS, Measure
 from fedlocal.report.analysis.series import Row
 from fedlocal.report.figures.drawing import WIDE_INCHES, draw_plot
 from fedlocal.report.figures.heat_maps import build_heat_maps, draw_heat_maps

@@ -11,11 +11,11 @@ from tempfile import gettempdir
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
-from fedlocal.tracking.disclosure import is_restricted
-from fedlocal.tracking.earlier_rounds import read_metrics_before_resume
 from fedlocal.tracking.tracker import (
     CONFIG_LABEL,
+    is_restricted,
     load_tracker_run_id,
+    read_metrics_before_resume,
     save_tracker_run_id,
     shorten_name,
 )

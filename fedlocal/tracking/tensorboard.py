@@ -6,7 +6,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar
 
-from fedlocal.tracking.earlier_rounds import read_last_tensorboard_step, read_metrics_before_resume
+from fedlocal.tracking.tracker import read_last_tensorboard_step, read_metrics_before_resume
 from fedlocal.utils.files.run_layout import TENSORBOARD
 from fedlocal.utils.flat_config import flatten
 

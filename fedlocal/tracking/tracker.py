@@ -1,6 +1,12 @@
-"""The tracker interface, and the ids by which a resumed run continues its log at a service."""
+"""The tracker interface, and the ids by which a resumed run continues its log at a service.
+
+Find the earlier rounds of a resumed run, and which of them the trackers have logged.
+
+If a process is killed, a tracker may lack the last rounds, or have only a part of one round.
+"""
 
 import json
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import sha256
@@ -8,7 +14,10 @@ from pathlib import Path
 from typing import Any, ClassVar, Protocol
 
 from fedlocal.migrations import FORMAT, upgrade
-from fedlocal.utils.files.run_layout import TRACKING_IDS
+from fedlocal.migrations.results import migrate_wandb_row
+from fedlocal.report.runs import read_rows
+from fedlocal.tracking.wandb_sharing import LOGGED_ROUND
+from fedlocal.utils.files.run_layout import METRICS_CSV, TRACKING_IDS
 from fedlocal.utils.files.writing import delete_file, write_atomically
 
 # Keys that the configuration of a job gains: its label without the seed, by which runs can
@@ -17,6 +26,21 @@ CONFIG_LABEL = "config_label"
 FULL_NAME = "full_name"
 # Characters of a group in W&B. MLflow takes 250 for a name.
 MAX_NAME_LENGTH = 128
+
+# Key in the configuration that trackers get: the evaluation sets whose scores they may receive.
+PUBLIC_SETS = "public_sets"
+# Entries of a row or a summary that follow from the settings and the noisy model alone.
+_SAFE_KEYS = (
+    "round", "epsilon", "privacy", "name", "overrides", "choices", "config", "versions", "seed",
+    "num_parameters", "params_sha256",
+)  # fmt: skip
+
+# Sizes in W&B's log, which has the LevelDB format: file header, block, fragment header.
+FILE_HEADER_BYTES = 7
+BLOCK_BYTES = 1 << 15
+FRAGMENT_HEADER_BYTES = 7
+# Fragment types that end a record: FULL and LAST.
+FINAL_FRAGMENT_TYPES = (1, 4)
 
 
 class Tracker(Protocol):
@@ -115,3 +139,99 @@ def _load_run_ids(folder: Path) -> dict[str, str]:
 def _save_run_ids(folder: Path, run_ids: dict[str, str]) -> None:
     content = {"format": FORMAT} | run_ids
     write_atomically(folder / TRACKING_IDS, json.dumps(content, indent=2) + "\n")
+
+
+def restrict_config(config: dict[str, Any], public_sets: Sequence[str] | None) -> dict[str, Any]:
+    """Return the trackers' configuration, marked if only the scores of `public_sets` may follow."""
+    if public_sets is None:
+        return config
+    return config | {"privacy": config["privacy"] | {PUBLIC_SETS: [*public_sets]}}
+
+
+def is_restricted(config: Mapping[str, Any]) -> bool:
+    """Return whether the trackers of a run get no partition, and no measurement of its clients."""
+    return isinstance(config.get("privacy"), Mapping) and PUBLIC_SETS in config["privacy"]
+
+
+def select_disclosed(values: dict[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those entries of a row or a summary that the run's trackers may receive."""
+    if not is_restricted(config):
+        return values
+    sets = config["privacy"][PUBLIC_SETS]
+    scores = tuple(f"{prefix}{name}_" for name in sets for prefix in ("", "best_"))
+    return {key: one for key, one in values.items() if key in _SAFE_KEYS or key.startswith(scores)}
+
+
+def read_metrics_before_resume(
+    folder: Path, completed_rounds: int, config: dict[str, Any]
+) -> list[dict[str, Any]]:
+    """Return the metrics of the rounds that a run had completed before it was resumed.
+
+    These are the first `completed_rounds` rows of metrics.csv in the run's `folder`, or [] if there
+    is no such file. Trackers use them to log rounds that they missed in a crash, so they have only
+    the columns that the trackers' `config` discloses.
+    """
+    if not (completed_rounds and (folder / METRICS_CSV).exists()):
+        return []
+    return [select_disclosed(row, config) for row in read_rows(folder)[:completed_rounds]]
+
+
+def read_last_tensorboard_step(folder: Path) -> int:
+    """Return the step of the last complete event in a folder's newest TensorBoard event file.
+
+    The step is a round number. The result is 0 if there is no such event.
+    """
+    from tensorboard.compat.proto.event_pb2 import Event  # pyright: ignore[reportAttributeAccessIssue]
+
+    files = sorted(folder.glob("events.out.tfevents.*"))
+    log = files[-1].read_bytes() if files else b""
+    offset = 0
+    last_event = b""
+    while offset + 8 <= len(log):
+        # Length, its checksum, the event and its checksum.
+        start = offset + 12
+        end = offset + 12 + int.from_bytes(log[offset : offset + 8], "little")
+        if end + 4 > len(log):
+            break
+        last_event = log[start:end]
+        offset = end + 4
+    return Event.FromString(last_event).step
+
+
+def read_offline_wandb_rounds(folder: Path, run_id: str) -> set[int]:
+    """Return the round numbers recorded in the offline logs of W&B run `run_id` under `folder`."""
+    from wandb.proto.wandb_internal_pb2 import Record  # pyright: ignore[reportAttributeAccessIssue]
+
+    paths = folder.glob(f"wandb/offline-run-*-{run_id}/*.wandb")
+    records = (
+        Record.FromString(one) for path in paths for one in _parse_wandb_records(path.read_bytes())
+    )
+    rounds = set[int]()
+    for record in records:
+        row = {one.key or ".".join(one.nested_key): one.value_json for one in record.history.item}
+        if number := migrate_wandb_row(row, LOGGED_ROUND)[LOGGED_ROUND]:
+            rounds.add(int(number))
+    return rounds
+
+
+def _parse_wandb_records(log: bytes) -> Iterator[bytes]:
+    """Yield each serialized protobuf record in the contents of a binary .wandb log file.
+
+    An incomplete last record, as a crash may leave it, is skipped.
+    """
+    offset = FILE_HEADER_BYTES
+    record = b""
+    while offset + FRAGMENT_HEADER_BYTES <= len(log):
+        if (remaining := BLOCK_BYTES - offset % BLOCK_BYTES) < FRAGMENT_HEADER_BYTES:
+            offset += remaining
+            continue
+        end = (
+            offset + FRAGMENT_HEADER_BYTES + int.from_bytes(log[offset + 4 : offset + 6], "little")
+        )
+        if end > len(log):
+            return
+        record += log[offset + FRAGMENT_HEADER_BYTES : end]
+        if log[offset + 6] in FINAL_FRAGMENT_TYPES:
+            yield record
+            record = b""
+        offset = end

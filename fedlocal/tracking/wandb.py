@@ -7,11 +7,19 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from fedlocal.migrations.results import read_last_wandb_round
-from fedlocal.tracking.disclosure import is_restricted
-from fedlocal.tracking.earlier_rounds import read_metrics_before_resume, read_offline_wandb_rounds
-from fedlocal.tracking.tracker import load_tracker_run_id, save_tracker_run_id
-from fedlocal.tracking.wandb_history import LOGGED_ROUND, WandbHistoryWriter
-from fedlocal.tracking.wandb_sharing import detach_open_wandb_runs, has_open_wandb_runs
+from fedlocal.tracking.tracker import (
+    is_restricted,
+    load_tracker_run_id,
+    read_metrics_before_resume,
+    read_offline_wandb_rounds,
+    save_tracker_run_id,
+)
+from fedlocal.tracking.wandb_sharing import (
+    LOGGED_ROUND,
+    WandbHistoryWriter,
+    detach_open_wandb_runs,
+    has_open_wandb_runs,
+)
 from fedlocal.utils.files.run_layout import ADAPTER, MODEL, PARTITION
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.user_code import read_signature

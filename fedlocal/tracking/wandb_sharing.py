@@ -1,11 +1,18 @@
-"""Send the user's W&B calls to the run of their own job, and keep that run open until the job ends.
+"""Share a job's W&B run between fedlocal's rounds and the user's own W&B calls.
 
 W&B has one global run, but the jobs of a stacked sweep are open together, each in its own context.
+
+Share the history of a W&B run between fedlocal's rounds and the user's `wandb.log` calls.
+
+W&B has one step counter for each run. It drops a row whose step is behind the counter, and merges
+a row without a step into the open one. Both writers therefore go through `WandbHistoryWriter`.
 """
 
 import os
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextvars import ContextVar
+from fnmatch import fnmatchcase
 from functools import partial, update_wrapper
 from typing import Any
 
@@ -21,6 +28,9 @@ _RUN_ARGUMENTS = ("entity", "project", "id", "name", "group", "job_type")
 
 _open_runs: list[SharedRun] = []
 _current_run = ContextVar["SharedRun | None"]("wandb_run", default=None)
+
+# Key of the last round that fedlocal has logged. The user's rows may have any `round`.
+LOGGED_ROUND = "fedlocal_round"
 
 
 class SharedRun:
@@ -188,3 +198,107 @@ def _record_finish(*arguments: Any, **options: Any) -> None:
 
 def _ignore_finish(*arguments: Any, **options: Any) -> None:
     """Leave the run open; the tracker finishes it at the end of the job."""
+
+
+class WandbHistoryWriter:
+    """Writer that merges fedlocal's metrics and the user's `wandb.log` calls into one W&B run.
+
+    W&B's step equals the round until the user's code advances the step.
+
+    Args:
+        run: The W&B run.
+        sent: Round numbers that were logged before a resume, and are not logged again.
+        has_steps: Whether `run.step` is usable; False in W&B's "disabled" and "shared" modes.
+    """
+
+    def __init__(self, run: Any, sent: Collection[int], has_steps: bool) -> None:
+        self._run = run
+        self._original_log = run.log
+        self._sent_rounds = sent
+        self._has_steps = has_steps
+        self._finished_round = 0
+        self._logged_round = max(sent, default=0)
+        self._round_step = -1
+        self._axes = WandbAxes(run.define_metric)
+        handlers = {"log": self.log_user_row, "define_metric": self._axes.define_user_metric}
+        self.shared_run = SharedRun(run, handlers)
+
+    def log_round(self, row: Mapping[str, Any]) -> None:
+        """Log a round unless W&B has it. Its row stays open for a callback's `step=round`."""
+        self.shared_run.reactivate()
+        self._axes.add_columns(row)
+        number = self._finished_round = row["round"]
+        if number in self._sent_rounds:
+            return
+        self._logged_round = number
+        step = None
+        if self._has_steps:
+            step = self._round_step = max(number, self._round_step + 1, self._run.step)
+        values = {key: value for key, value in row.items() if value is not None}
+        self._original_log({**values, LOGGED_ROUND: number}, step=step)
+
+    def log_user_row(
+        self, data: Mapping[str, Any], step: int | None = None, commit: bool | None = None
+    ) -> None:
+        """Log the arguments of a `wandb.log` call."""
+        if self._has_steps:
+            counter = self._run.step
+            is_repeated = self._finished_round + 1 in self._sent_rounds
+            if step is not None and step < counter and not is_repeated:
+                step = None
+            if step is None and counter == self._round_step:
+                # The user's keys, such as `round`, must not replace those of the open round.
+                self._original_log({}, commit=True)
+        self._original_log({**data, LOGGED_ROUND: self._logged_round}, step=step, commit=commit)
+
+
+class WandbAxes:
+    """Defines a column by its name once a rule of the user would give it a foreign x-axis.
+
+    W&B prefers a name to a pattern. The other columns are not defined by name, so that the user's
+    patterns can still choose their summaries, or another of fedlocal's columns as their axis.
+
+    Args:
+        define_metric: The W&B run's own `define_metric`.
+    """
+
+    def __init__(self, define_metric: Callable[..., Any]) -> None:
+        self._define_metric = define_metric
+        self._user_axes: dict[str, str | None] = {}
+        self._columns = set[str]()
+        self._defined_columns = set[str]()
+
+    def add_columns(self, columns: Iterable[str]) -> None:
+        """Register fedlocal's columns before they are logged."""
+        self._columns.update(columns)
+        self._restore_axes()
+
+    def define_user_metric(
+        self, name: str, step_metric: Any = None, *arguments: Any, **options: Any
+    ) -> Any:
+        """Apply a `wandb.define_metric` call, and return its result."""
+        metric = self._define_metric(name, step_metric, *arguments, **options)
+        if step_metric or options.get("overwrite") or options.get("hidden"):
+            self._user_axes[name] = getattr(step_metric, "name", step_metric)
+            self._defined_columns.discard(name)
+            self._restore_axes()
+        return metric
+
+    def _restore_axes(self) -> None:
+        """Give the axis `round` to each column that matches a rule with a foreign axis."""
+        foreign = [rule for rule, axis in self._user_axes.items() if axis not in self._columns]
+        for rule in foreign:
+            for column in sorted(self._columns - self._defined_columns):
+                if fnmatchcase(column, rule) and self._user_axes.get(column) not in self._columns:
+                    self._define_metric(column, step_metric="round")
+                    self._defined_columns.add(column)
+
+
+def finish_open_tracker_runs() -> None:
+    """Finish the global runs of W&B and MLflow, without importing either library."""
+    if (wandb := sys.modules.get("wandb")) and wandb.run is not None:
+        detach_open_wandb_runs()
+        wandb.finish()
+    if mlflow := sys.modules.get("mlflow"):
+        while mlflow.active_run() is not None:
+            mlflow.end_run()

@@ -11,11 +11,11 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Subset, default_collate
 
 import fedlocal
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.models import gpt
 from fedlocal.runs.local_run import run_to_result
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from strategies import fedavg
 from tests.support.choices import sample
 

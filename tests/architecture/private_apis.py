@@ -20,10 +20,10 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 
 from fedlocal.data.loaders.custom import capture_global_seed_calls
-from fedlocal.flower import flower_internals
 from fedlocal.flower.deploy.manager import EXCEPTION_PREFIX
 from fedlocal.flower.deploy.proxy import NODE_API_PATH
-from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
+from fedlocal.flower.host import flower_internals
+from fedlocal.flower.host.wire_numbers import SUPERLINK_NODE_ID
 from fedlocal.methods.state.module_values import list_torch_hooks
 from fedlocal.objective.network import model as uncompiled
 from fedlocal.objective.randomness import keyed_random
@@ -213,7 +213,7 @@ def meeting():
 
 
 def bootstrapped():
-    """Flower pins Ray's version. What the file does is in tests/flower/test_isolation.py."""
+    """Flower pins Ray's version. What the file does is in tests/flower/host/test_isolation.py."""
     ray = Path(distribution("ray").locate_file("ray"))
     head = (ray / "dashboard/modules/usage_stats/usage_stats_head.py").read_text()
     assert 'os.path.expanduser("~/ray_bootstrap_config.yaml")' in head
@@ -276,12 +276,12 @@ def bundled():
 
 def claimed():
     """tests/flower/deploy/allow/test_deployment.py checks what the calls do."""
-    from fedlocal.flower.deploy.allow import runtime_api
+    from fedlocal.flower.deploy.allow import launcher
     from fedlocal.flower.deploy.allow.admission import CLIENT_TASK
 
-    request = runtime_api.AcquireTaskRequest(supported_task_types=[*runtime_api.TaskType])
+    request = launcher.AcquireTaskRequest(supported_task_types=[*launcher.TaskType])
     assert CLIENT_TASK in request.supported_task_types
-    assert callable(runtime_api.RuntimeHttpClient.AcquireTask)
+    assert callable(launcher.RuntimeHttpClient.AcquireTask)
     assert "install_from_fab" not in (FLOWER / "supernode/start_client_internal.py").read_text()
 
 
@@ -354,13 +354,13 @@ def retried():
 
 
 def pulled():
-    from fedlocal.flower.deploy.allow import runtime_api
+    from fedlocal.flower.deploy.allow import launcher
 
-    source = inspect.getsource(runtime_api.pull_task_input)
+    source = inspect.getsource(launcher.pull_task_input)
     assert "client.PullMessages(" in source and "install" not in source
     assert "return message, context, run, fab" in source
-    inspect.signature(runtime_api.push_message).bind("client", "message", "context")
-    inspect.signature(runtime_api.push_task_output).bind("client", "context", "completed", "")
+    inspect.signature(launcher.push_message).bind("client", "message", "context")
+    inspect.signature(launcher.push_task_output).bind("client", "context", "completed", "")
 
 
 def launching():
@@ -394,7 +394,7 @@ def check_callbacks():
 def check_borrowed_state():
     from hydra.core.global_hydra import GlobalHydra
 
-    from fedlocal.config.hydra_state import initialize_hydra_temporarily
+    from fedlocal.settings.hydra_state import initialize_hydra_temporarily
 
     with initialize_hydra_temporarily() as outer, initialize_hydra_temporarily() as inner:
         assert GlobalHydra.instance().config_loader() is inner is not outer

@@ -4,19 +4,19 @@ import ast
 
 import pytest
 
-from fedlocal.config.key_roles import Role, list_keys
-from fedlocal.config.known_keys import read_top_level_names
+from fedlocal.settings.key_roles import Role, list_keys
+from fedlocal.settings.known_keys import read_top_level_names
 from tests.support.paths import ROOT
 
 MUST_MATCH = list_keys(Role.STACKED)
 DATA = ROOT / "fedlocal/data"
 # It wraps the arrays of a user's loader, whose origin the privacy accounting treats as unknown.
-USERS_LOADER = ("loaders/custom.py", "data/loaders/custom_contents.py")
+USERS_LOADER = ("loaders/custom.py", "loaders/custom_contents.py")
 # Each of these has one call that copies all fields of another dataset.
 COPYING = [
     "dataset.py",
     "loaders/nodes/site_function.py",
-    "data/tables/source.py",
+    "tables/source.py",
 ]
 # The top-level keys and groups in which the runs of a stacked batch may differ.
 MAY_DIFFER = (

@@ -31,7 +31,8 @@ ROOMS = (
     {"runtime"},
     {"runs"},
     {"api"},
-    {"config"},
+    {"settings"},
+    {"builders"},
     {"report"},
     {"prediction", "tracking"},
     {"jobs"},
@@ -52,24 +53,24 @@ PARTITIONS = {
 }
 HYDRA = (
     "fedlocal/cli/failures.py",
-    "fedlocal/cli/grid.py",
+    "fedlocal/cli/sweeps/keys.py",
     "fedlocal/cli/hydra_job.py",
-    "fedlocal/cli/launch.py",
+    "fedlocal/cli/sweeps/jobs.py",
     "fedlocal/cli/main.py",
-    "fedlocal/cli/sweep.py",
-    "fedlocal/cli/sweepers.py",
-    "fedlocal/cli/tuning.py",
-    "fedlocal/config/build.py",
-    "fedlocal/config/compose.py",
-    "fedlocal/config/composer.py",
-    "fedlocal/config/errors.py",
-    "fedlocal/config/hydra_state.py",
-    "fedlocal/config/merging.py",
-    "fedlocal/config/option_files.py",
-    "fedlocal/config/overrides.py",
-    "fedlocal/config/search.py",
-    "fedlocal/config/typed_files.py",
-    "fedlocal/flower/deploy/allow/literals.py",
+    "fedlocal/cli/sweeps/sweep.py",
+    "fedlocal/cli/sweeps/sweepers.py",
+    "fedlocal/cli/sweeps/tuning.py",
+    "fedlocal/builders/run.py",
+    "fedlocal/settings/compose.py",
+    "fedlocal/settings/composer.py",
+    "fedlocal/settings/errors.py",
+    "fedlocal/settings/hydra_state.py",
+    "fedlocal/settings/merging.py",
+    "fedlocal/settings/option_files.py",
+    "fedlocal/settings/overrides.py",
+    "fedlocal/settings/search.py",
+    "fedlocal/settings/typed_files.py",
+    "fedlocal/flower/deploy/allow/overrides.py",
     "fedlocal/report/sweep.py",
 )
 
@@ -145,7 +146,7 @@ def test_every_room_has_its_line():
 
 
 def test_the_server_and_the_client_do_not_import_each_other():
-    others = {"server": ["client"], "client": ["server"], "secure": ["client", "server"]}
+    others = {"server": ["node"], "node": ["server"], "secure": ["node", "server"]}
     for folder, names in others.items():
         forbidden = tuple(f"fedlocal.flower.{name}." for name in names)
         for path in (ROOT / "fedlocal/flower" / folder).glob("*.py"):

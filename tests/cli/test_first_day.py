@@ -10,7 +10,7 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.config.compose import (
+from fedlocal.settings.compose import (
     build_config_for_trackers,
     build_run_metadata,
     compose,

@@ -5,9 +5,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.models.decoder import GPT
+from fedlocal.settings.compose import compose
 from tests.support.data.chats import TURNS, chat, save_tokenizer, write
 
 pytestmark = pytest.mark.extended
@@ -43,7 +43,7 @@ def test_without_named_clients_they_are_alike_and_folds_are_allowed(cli):
 
 def test_padding_is_trimmed_with_equal_bits_on_flower(cli, here, monkeypatch):
     from fedlocal.flower import client_app, server_app
-    from fedlocal.flower.inprocess import run_in_process
+    from fedlocal.flower.user_app.inprocess import run_in_process
 
     seen, forward = [], GPT.forward
     monkeypatch.setattr(GPT, "forward", lambda self, x: seen.append(x.shape[1]) or forward(self, x))

@@ -9,14 +9,13 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.api import large_batches
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.api import objective_setup
+from fedlocal.builders.run import build
 from fedlocal.data.loaders.text import tokens as tokens_module
 from fedlocal.data.windows import lazy_windows, window_source
 from fedlocal.data.windows.lazy_windows import WindowTable
 from fedlocal.data.windows.window_source import WindowSource
-from fedlocal.flower.run_comparison import digest_run_setup
+from fedlocal.flower.protocol.run_comparison import digest_run_setup
 from fedlocal.objective.steps import micro_batches
 from fedlocal.objective.steps.batch_loss import BatchLoss
 from fedlocal.report.runs import read_rows
@@ -25,6 +24,7 @@ from fedlocal.rounds.evaluations import client_scores, model_outputs, scoring
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.runs.record.description import compute_run_identity
 from fedlocal.runtime.tracing import trace
+from fedlocal.settings.compose import compose
 from tests.support import fake_cuda
 from tests.support.flower.rig import Rig
 from tests.support.runs import MEASURED, final
@@ -183,14 +183,14 @@ def test_a_validation_set_and_tests_of_clients_fit_together(
 def bytes_a_window(cli, here, monkeypatch, more, windows):
     # The run's labels are zeros that it never writes, for which the system provides no memory.
     monkeypatch.setattr(
-        "fedlocal.config.build.get_partition_labels",
+        "fedlocal.builders.run.get_partition_labels",
         lambda data: np.broadcast_to(0, len(data.y_train)),
     )
     settings = *RUN.split(), "runtime=loop", "dataset.context=2", "dataset.test_fraction=0"
     write(here / "small.bin", 100)
     assert cli(*settings, *more.split(), "hydra.run.dir=imports").code == 0
     # A large run collects garbage twice, which need not visit what has just been imported.
-    monkeypatch.setattr("fedlocal.config.build.GC_THRESHOLD_BYTES", 0)
+    monkeypatch.setattr("fedlocal.builders.run.GC_THRESHOLD_BYTES", 0)
     gc.collect()
     gc.freeze()
     write(here / "train.bin", windows, context=2)
@@ -297,7 +297,7 @@ def small_micro_batches(here, monkeypatch):
     """Clients of 1,200 windows, and micro-batches of 50; returns the sizes of computed batches."""
     write(here / "train.bin", 4000)
     (here / "own_loss.py").write_text(OWN)
-    monkeypatch.setattr(large_batches, "_MAX_TOKENS", 50 * 8)
+    monkeypatch.setattr(objective_setup, "_MAX_TOKENS", 50 * 8)
     sizes, value = [], BatchLoss._compute_seeded_loss
 
     def counted(self, point, buffers, inputs, *others):
@@ -323,7 +323,7 @@ def test_micro_batches_give_the_model_of_whole_batches(
     settings = *RUN.split(), "dtype=float64", "rounds=1", *more.split()
     assert cli(*settings, "hydra.run.dir=split").code == 0
     assert max(small_micro_batches) <= 50
-    monkeypatch.setattr(large_batches, "_MAX_TOKENS", 1 << 30)
+    monkeypatch.setattr(objective_setup, "_MAX_TOKENS", 1 << 30)
     assert cli(*settings, "hydra.run.dir=whole").code == 0 and max(small_micro_batches) >= 600
     split, whole = (read_rows(here / name)[-1] for name in ("split", "whole"))
     assert split["test_loss"] == pytest.approx(whole["test_loss"], rel=1e-12)
@@ -345,7 +345,7 @@ def test_micro_batches_with_dropout_have_the_same_masks_in_every_runtime(
 def test_chunks_of_a_full_gradient_are_split_for_a_large_vocabulary(
     cli, monkeypatch, small_micro_batches
 ):
-    monkeypatch.setattr(large_batches, "_MAX_LOGITS", 25 * 8 * 20)
+    monkeypatch.setattr(objective_setup, "_MAX_LOGITS", 25 * 8 * 20)
     assert cli(*RUN.split(), "strategy=mime", "rounds=1", "K=1").code == 0
     assert max(small_micro_batches) == 25
 
@@ -359,9 +359,9 @@ def test_a_custom_loss_gets_whole_batches_and_a_warning(cli, small_micro_batches
 def test_a_batch_that_can_neither_be_split_nor_fit_is_refused(
     cli, monkeypatch, small_micro_batches
 ):
-    monkeypatch.setattr(large_batches, "read_available_memory", lambda: 10**6)
+    monkeypatch.setattr(objective_setup, "read_available_memory", lambda: 10**6)
     monkeypatch.setattr(
-        large_batches, "explain_inexact_accumulation", lambda *_: "outputs are mixed"
+        objective_setup, "explain_inexact_accumulation", lambda *_: "outputs are mixed"
     )
     assert (
         "a full gradient takes all 1,200 windows of a client as one batch, which may not fit into"

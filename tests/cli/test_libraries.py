@@ -12,7 +12,7 @@ import gc, sys, types
 from fedlocal.cli.libraries import import_libraries_and_freeze_gc
 
 # Stands in for torch and the code of a run.
-sys.modules["fedlocal.config.build"] = types.ModuleType("build")
+sys.modules["fedlocal.builders.run"] = types.ModuleType("build")
 {before}
 count = gc.get_freeze_count()
 import_libraries_and_freeze_gc()

@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from fedlocal.cli.grid import MAX_GRID_POINTS, MAX_JOBS
-from fedlocal.config.nesting import MAX_ALIASED, MAX_DEPTH
+from fedlocal.cli.sweeps.keys import MAX_GRID_POINTS, MAX_JOBS
 from fedlocal.data.tables.files.layout import MAX_COLUMNS
+from fedlocal.settings.overrides import MAX_ALIASED, MAX_DEPTH
 from tests.support import forks
 from tests.support.paths import ROOT
 

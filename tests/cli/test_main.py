@@ -12,9 +12,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose_overrides
-from fedlocal.config.model import build_model_factory
+from fedlocal.builders.model import build_model_factory
+from fedlocal.builders.run import build
 from fedlocal.jobs import run_files
 from fedlocal.models import mlp
 from fedlocal.report.figures.plots import draw_training_curves
@@ -23,6 +22,7 @@ from fedlocal.report.tabular.csv_files import tabulate_runs
 from fedlocal.rounds.attacks import NoAttack
 from fedlocal.rounds.extensions.attack import get_attack
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
+from fedlocal.settings.compose import compose_overrides
 from partitions.storage import digest, load_npz
 from tests.support.choices import sample
 from tests.support.conf_groups import (
@@ -172,7 +172,7 @@ def test_experiment():
 
 
 def test_a_job_frees_its_data_without_the_garbage_collector(monkeypatch):
-    monkeypatch.setattr("fedlocal.config.build.GC_THRESHOLD_BYTES", 0)
+    monkeypatch.setattr("fedlocal.builders.run.GC_THRESHOLD_BYTES", 0)
     gc.disable()
     try:
         job = build(composed("K=2", "rounds=1"))
@@ -244,7 +244,7 @@ GIVEN = {
     ],
 )
 def test_every_option_builds(option, tmp_path, monkeypatch):
-    from fedlocal.config.build import build
+    from fedlocal.builders.run import build
 
     monkeypatch.chdir(tmp_path)
     # runtime=distributed needs the variables of torchrun.
@@ -265,7 +265,7 @@ def test_every_option_builds(option, tmp_path, monkeypatch):
 
 
 def test_none_takes_the_settings_of_the_other_options():
-    from fedlocal.config.build import build
+    from fedlocal.builders.run import build
 
     given = ("attack.share=0.2", "attack.from_round=1", "mixing.f=1", "mixing.before=[bucketing]")
     job = build(composed("attack=none", "mixing=none", *given))
@@ -277,7 +277,7 @@ def test_none_takes_the_settings_of_the_other_options():
 @pytest.mark.extended
 @pytest.mark.parametrize("option", options("partition"))
 def test_every_partition_builds(option):
-    from fedlocal.config.build import build
+    from fedlocal.builders.run import build
 
     # Only generated data say where each example comes from.
     data = "dataset=synthetic" if option == "partition=natural" else "dataset=digits"

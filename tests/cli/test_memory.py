@@ -47,7 +47,7 @@ def test_a_large_round_without_memory_names_what_holds_the_updates(cli, failing)
 @pytest.mark.parametrize("error", [MemoryError, ValueError])
 def test_before_the_rounds_one_thing_alone_is_too_large(cli, failing, error):
     """As a ValueError comes what a trial of the model makes of it."""
-    failing("fedlocal.config.build.prepare_simulation", error("out of memory"))
+    failing("fedlocal.builders.run.prepare_simulation", error("out of memory"))
     outcome = cli("K=4")
     assert outcome.code == 1 and "runtime=loop" not in outcome.err
     assert "the data, the model or the graph of the clients is too large" in outcome.err

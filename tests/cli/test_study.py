@@ -7,13 +7,13 @@ import pandas as pd
 import pytest
 import statsmodels.formula.api as smf
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.data import build_dataset
+from fedlocal.builders.data import build_dataset
+from fedlocal.builders.run import build
 from fedlocal.report import write
 from fedlocal.report.command import main as report
 from fedlocal.report.figures.drawing import draw_plot
 from fedlocal.runs.results.predictions_file import load_predictions
+from fedlocal.settings.compose import compose
 from tests.support.real_data import find_real_data
 from tests.support.report.folders import cells
 

@@ -10,10 +10,10 @@ import torch
 from safetensors.torch import load_file
 
 import fedlocal
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.models import mlp
 from fedlocal.rounds.progress import Progress, backfill_history_columns
+from fedlocal.settings.compose import compose
 
 pytestmark = pytest.mark.extended
 

@@ -12,7 +12,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.config.components import build_configured_strategy
+from fedlocal.builders.components import build_configured_strategy
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from tests.support.problems.ragged import model_for, ragged_clients

@@ -5,10 +5,10 @@ from importlib.util import find_spec
 import numpy as np
 import pytest
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.data.flwr_partitioner import flwr_partition
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 
 pytestmark = [
     pytest.mark.extended,

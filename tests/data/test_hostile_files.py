@@ -21,8 +21,8 @@ import pytest
 from PIL import Image
 
 from fedlocal import data
-from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.text import characters
+from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.files import reading
 from tests.support.choices import FUZZ
 from tests.support.data.user_files import KINDS, SLOW, finished, mix, pictures, show, text

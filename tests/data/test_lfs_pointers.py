@@ -7,10 +7,10 @@ import pytest
 import torch
 
 from fedlocal import data
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.files.reading import wrap_parse_errors
 from tests.support.data.user_files import KINDS
 

@@ -4,15 +4,15 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.data import Dataset, quadratic
 from fedlocal.data.stratified_split import (
     split_off_validation_set,
     split_within_clients,
     subsample_dataset,
 )
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 
 
 def data(owners=None, sizes=(800, 200)):

@@ -9,8 +9,8 @@ from unittest.mock import patch
 import pytest
 import yaml
 
-from fedlocal.config.compose import compose
-from fedlocal.config.known_keys import SHARED_DATASET_KEYS, SHARED_MODEL_KEYS, SHARED_RATE_KEYS
+from fedlocal.settings.compose import compose
+from fedlocal.settings.known_keys import SHARED_DATASET_KEYS, SHARED_MODEL_KEYS, SHARED_RATE_KEYS
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.extended

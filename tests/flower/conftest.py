@@ -5,13 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.config.compose import compose
 from fedlocal.data.loaders.nodes import local_tables
 from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.flower import node_models
-from fedlocal.flower.client import handlers, node_build, site_split
-from fedlocal.flower.server import node_overrides, server_run
+from fedlocal.flower.node import build, handlers, models, site_split
+from fedlocal.flower.server import run_start, server_run
 from fedlocal.jobs import run_files
+from fedlocal.settings.compose import compose
 from tests.support.flower.fixtures import (
     lab,  # noqa: F401
     pauses_cost_nothing,  # noqa: F401
@@ -54,7 +53,7 @@ def machines_compose_once(monkeypatch):
         return copy_composed(line)
 
     monkeypatch.setattr(server_run, "compose", compose_anew)
-    for module in (node_build, node_models, node_overrides):
+    for module in (build, models, run_start):
         monkeypatch.setattr(module, "compose", copy_composed)
 
 
@@ -85,7 +84,7 @@ def sites_keep_their_nodes(monkeypatch, machines_compose_once, tables_are_parsed
     In a deployment each site has a cache of its own. Here they share one, which a site needs to
     clear only if it may hold a node with that site's data.
     """
-    forget, node_of = node_build.clear_node_caches, handlers.get_or_build_node
+    forget, node_of = build.clear_node_caches, handlers.get_or_build_node
     cached, current = set[str](), [""]
 
     def forget_if_cached() -> None:
@@ -101,5 +100,5 @@ def sites_keep_their_nodes(monkeypatch, machines_compose_once, tables_are_parsed
             cached.add(request.data)
 
     forget()
-    monkeypatch.setattr(node_build, "clear_node_caches", forget_if_cached)
+    monkeypatch.setattr(build, "clear_node_caches", forget_if_cached)
     monkeypatch.setattr(handlers, "get_or_build_node", note_data)

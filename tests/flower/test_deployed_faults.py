@@ -6,11 +6,11 @@ import time
 import pytest
 from safetensors.torch import load_file
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import build_run_metadata, compose
-from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
+from fedlocal.builders.run import build
+from fedlocal.flower.host.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.jobs.run import run_job
 from fedlocal.report.runs import read_rows
+from fedlocal.settings.compose import build_run_metadata, compose
 from tests.support.deploy.loopback import LocalDeployment
 
 # Drift correction: a round that is counted twice, or half, would show in the sum of drifts.

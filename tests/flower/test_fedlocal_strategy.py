@@ -10,14 +10,12 @@ from flwr.app import ArrayRecord
 from flwr.serverapp import ServerApp
 from safetensors.torch import load_file
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import build_run_metadata, compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.fedlocal_strategy import FedLocal
-from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import _install_log_handler
 from fedlocal.flower.server_app import app as server_app
+from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.jobs.run import run_job
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.evaluations.evaluated_model import compute_consensus_model
@@ -25,6 +23,8 @@ from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import save_checkpoint
 from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.trainers import run_to_completion
+from fedlocal.settings.compose import build_run_metadata, compose
+from fedlocal.settings.errors import ConfigError
 from tests.support.runs import MEASURED
 
 pytestmark = pytest.mark.extended

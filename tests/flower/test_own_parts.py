@@ -10,9 +10,10 @@ import torch
 from fedlocal import CrossEntropy
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.flower.node import Delivery, Node, list_partition_clients
-from fedlocal.flower.node_store import RecordStore
-from fedlocal.flower.run_comparison import digest_run_setup
+from fedlocal.flower.node.node import Node
+from fedlocal.flower.node.store import RecordStore
+from fedlocal.flower.protocol.records import Delivery, list_partition_clients
+from fedlocal.flower.protocol.run_comparison import digest_run_setup
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.extensions.availability import DropOut

@@ -11,18 +11,18 @@ import torch
 from flwr.app import ConfigRecord, RecordDict
 from safetensors.torch import load_file
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.flower.client_app import app as client_app
-from fedlocal.flower.inprocess import run_in_process
-from fedlocal.flower.records import RESTART_SEED, read_restart_seed
+from fedlocal.flower.protocol.records import RESTART_SEED, read_restart_seed
 from fedlocal.flower.server_app import app as server_app
+from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.migrations.rules import RULES
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks import MetricsFile
 from fedlocal.runs.trainers import run_to_completion
+from fedlocal.settings.compose import compose
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_ON_NODES, PRIVATE_RUNS
 from tests.support.flower.site_files import COMMON, machines  # noqa: F401 - fixture
 from tests.support.gpu_fixtures import engine_in_process  # noqa: F401 - fixture

@@ -9,19 +9,19 @@ import pandas as pd
 import pytest
 from flwr.app import RecordDict
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import build_run_metadata, compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.data import on_nodes
-from fedlocal.flower.client.node_build import clear_node_caches, get_or_build_node
-from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.deploy import checks, doctor
 from fedlocal.flower.deploy.machine_settings import load_node_settings
 from fedlocal.flower.deploy.membership import create_site_with_join_request
-from fedlocal.flower.handshake import encode_handshake
-from fedlocal.flower.records import RunSpec
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.node.build import clear_node_caches, get_or_build_node
+from fedlocal.flower.node.request import NodeRequest
+from fedlocal.flower.protocol.handshake import encode_handshake
+from fedlocal.flower.protocol.records import RunSpec
+from fedlocal.flower.protocol.transport import NodesMissing
 from fedlocal.jobs.run import run_job
+from fedlocal.settings.compose import build_run_metadata, compose
+from fedlocal.settings.errors import ConfigError
 from tests.support.code_blocks import BLOCK
 from tests.support.flower.lab import NAMES
 from tests.support.flower.ruled_lab import RuledLab, write_budget

@@ -4,8 +4,8 @@ import pandas as pd
 import pytest
 
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
-from fedlocal.flower.deploy.allow.targets import is_defined_in_app
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.deploy.allow.overrides import is_defined_in_app
+from fedlocal.flower.protocol.transport import NodesMissing
 from tests.support.data.descriptions import describe_table
 from tests.support.flower.ruled_lab import PRIVATE, RuledLab, write_budget
 from tests.support.model_metrics import count_hits

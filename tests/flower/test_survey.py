@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from fedlocal.flower.records import encode_reply
+from fedlocal.flower.protocol.records import encode_reply
 from fedlocal.rounds.messages.packing import Header, build_dense_layout, pack
 from strategies import mime, scaffold
 from tests.support.flower.node_runs import NODES, Silent, assert_same, lost_reply

@@ -136,9 +136,9 @@ def test_a_report_joins_runs_that_lack_the_key(cli, here):
 def test_other_processes_of_torchrun(monkeypatch, tmp_path, deterministic):
     import torch.distributed as dist
 
-    from fedlocal.config.build import build
-    from fedlocal.config.compose import compose
+    from fedlocal.builders.run import build
     from fedlocal.jobs import run
+    from fedlocal.settings.compose import compose
 
     monkeypatch.setenv("RANK", "0")
     dist.init_process_group("gloo", init_method=f"file://{tmp_path}/met", rank=0, world_size=1)
@@ -159,7 +159,7 @@ def test_nodes_and_strategy_of_flower(deterministic):
 
     from fedlocal.flower.client_app import app
     from fedlocal.flower.fedlocal_strategy import FedLocal
-    from fedlocal.flower.inprocess import run_in_process
+    from fedlocal.flower.user_app.inprocess import run_in_process
 
     strategy = FedLocal(f"{' '.join(SMALL)} {deterministic=}")
     server = ServerApp()

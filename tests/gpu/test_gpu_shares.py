@@ -10,15 +10,13 @@ import torch
 import torch.distributed as dist
 
 import fedlocal
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
-from fedlocal.flower import engine as engines
-from fedlocal.flower import gpu_needs, runtime
-from fedlocal.flower.engine import Engine
-from fedlocal.flower.gpu_needs import GpuMemoryEstimate
-from fedlocal.flower.gpu_shares import ALL_GPUS_VISIBLE_ENV, assign_gpus
-from fedlocal.flower.shared.job_folder import JobFolder
+from fedlocal.builders.run import build
+from fedlocal.flower.engine import engine as engines
+from fedlocal.flower.engine import gpus as gpu_needs
+from fedlocal.flower.engine import runtime
+from fedlocal.flower.engine.engine import Engine
+from fedlocal.flower.engine.gpus import ALL_GPUS_VISIBLE_ENV, GpuMemoryEstimate, assign_gpus
+from fedlocal.flower.engine.shared import JobFolder
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs import ranks as rank_start
 from fedlocal.runs.loop import ActiveRun
@@ -26,6 +24,8 @@ from fedlocal.runs.trainers import SlotTrainer
 from fedlocal.runtime import distributed
 from fedlocal.runtime.distributed import set_up_ranks
 from fedlocal.runtime.group_size import GPU_SHARE, get_step_memory_budget
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.machine.device import (
     ASSIGNED_GPU,
     AUTO_IS_CPU,

@@ -11,17 +11,17 @@ from torch import nn
 import strategies
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
+from fedlocal.builders.run import build
 from fedlocal.cli.check.cases import (
     AUTOCAST,
     list_all_cases,
     write_language_model,
     write_synthetic_data_files,
 )
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime import Vmapped
+from fedlocal.settings.compose import compose
 from fedlocal.slots.compress import QSGD
 from fedlocal.vectors.trees import leaves
 from tests.support import fake_cuda

@@ -3,11 +3,11 @@
 import pytest
 import torch
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.objective.randomness.random_ops import KeyedStream
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
+from fedlocal.settings.compose import compose
 from fedlocal.slots.mixing.robust.statistics import trimmed_mean, weighted_median
 from tests.support import fake_cuda
 

@@ -18,7 +18,7 @@ from omegaconf import (
 )
 from omegaconf.errors import OmegaConfBaseException
 
-from fedlocal.config.compose import compose_overrides
+from fedlocal.settings.compose import compose_overrides
 from tests.support.conf_nodes import (
     described,
 )

@@ -38,5 +38,5 @@ def test_the_skips_for_windows_name_existing_tests():
 )
 def test_only_windows_skips_a_listed_file(system, reason, monkeypatch):
     monkeypatch.setattr(systems, "system", lambda: system)
-    assert find_skip_reason("tests/flower/test_process_groups.py") == reason
+    assert find_skip_reason("tests/flower/host/test_process_groups.py") == reason
     assert find_skip_reason("tests/flower") is None

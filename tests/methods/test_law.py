@@ -10,11 +10,11 @@ from torch import nn
 
 import fedlocal
 from fedlocal import Method
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.rounds import attacks
 from fedlocal.rounds.extensions.availability import Day, Markov
 from fedlocal.runs.local_run import run_to_result
+from fedlocal.settings.compose import compose
 from fedlocal.slots import compress, sampling
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum, lr_schedules
 from strategies import fedavg

@@ -10,9 +10,9 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal import Method
-from fedlocal.config.compose import compose
-from fedlocal.config.user_method import build_user_method
+from fedlocal.builders.user_method import build_user_method
 from fedlocal.rounds.attacks import LabelFlip, SignFlip
+from fedlocal.settings.compose import compose
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner import SGD, Adam, InverseTimeRate, Momentum
 from tests.support.methods.problem import (

@@ -1,11 +1,14 @@
 """Stored settings come into the present form, and the steps change nothing that they are given."""
 
 from copy import deepcopy
+from importlib import import_module
+from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 
-from fedlocal.migrations import FORMAT, upgrade
-from fedlocal.utils.files.reading import FileRefused
+from fedlocal.migrations import FORMAT, names, upgrade
+from fedlocal.utils.files.reading import FileRefused, read_toml
 
 TOP_K = {"compressor": {"_target_": "fedlocal.compress.TopK"}}
 COPIES = {"strategy": {"_target_": "strategies.ri_sgd"}, "batch_size": 8}
@@ -118,3 +121,11 @@ def test_a_sweeps_copy_of_an_option_gets_the_keys_that_its_runs_are_given():
     files = {"strategy/scaffold.yaml": "option: II\n", "strategy/vrl_sgd.yaml": "drift_rate: 1\n"}
     stored = upgrade("stored_conf", {"format": 7, "files": files}, "stored_conf.json")
     assert stored["files"] == files | {"strategy/scaffold.yaml": "option: II\ndrift_rate: null\n"}
+
+
+def test_every_present_name_in_the_table_exists():
+    table = read_toml(Path(names.__file__).with_suffix(".toml"))
+    for package, members in table["packages"].items():
+        assert {*members.split()} <= {*dir(import_module(package))}, package
+    for present in table["targets"].values():
+        assert callable(resolve_name(present)), present

@@ -8,12 +8,12 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedlocal import simulate
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.rounds.privacy.example import check_per_example_gradients
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runtime import Vmapped
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from strategies import fedavg, fedprox, local_sgd, mime, scaffold
 from tests.support.choices import sample
 from tests.support.flower.node_runs import assert_same as assert_same_on_nodes

@@ -9,8 +9,7 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal.config.build import build
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.data import digits
 from fedlocal.models import mlp
 from fedlocal.objective import clip_to_norm
@@ -24,6 +23,7 @@ from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.record.description import digest_settings_and_model
 from fedlocal.runtime import Loop, Vmapped
+from fedlocal.settings.errors import ConfigError
 from partitions import dirichlet
 from partitions.statistics import credit
 from strategies import fedavg, fedprox, local_sgd, mime, scaffold

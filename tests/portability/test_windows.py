@@ -17,10 +17,10 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 
 import fedlocal
 from fedlocal.cli.check.speed import track_peak_memory
-from fedlocal.config.overrides import quote_for_hydra
 from fedlocal.flower.deploy.command import main as deploy
 from fedlocal.runs import loop
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
+from fedlocal.settings.overrides import quote_for_hydra
 from fedlocal.utils import outputs
 from fedlocal.utils.files import writing
 from fedlocal.utils.files.writing import write_atomically
@@ -42,13 +42,13 @@ UNIX_ONLY = re.compile(
 GUARDED = {
     "fedlocal/flower/deploy/demo.py": "fedlocal-deploy demo is refused",
     "fedlocal/flower/limits/budget.py": "fedlocal-deploy supernode is refused",
-    "fedlocal/cli/processes.py": "hydra.launcher.n_jobs is refused",
+    "fedlocal/cli/sweeps/processes.py": "hydra.launcher.n_jobs is refused",
     "hydra_plugins/fedlocal_sweeps.py": "hydra.launcher.n_jobs is refused",
     "fedlocal/cli/libraries.py": "Windows loads ucrtbase",
-    "fedlocal/flower/engine.py": "check_operating_system",
-    "fedlocal/flower/process_groups.py": "runtime=flower is refused",
-    "fedlocal/flower/client/worker.py": "no worker starts without /proc",
-    "fedlocal/flower/client/worker_process.py": "no worker starts without /proc",
+    "fedlocal/flower/engine/engine.py": "check_operating_system",
+    "fedlocal/flower/host/process_groups.py": "runtime=flower is refused",
+    "fedlocal/flower/node/worker.py": "no worker starts without /proc",
+    "fedlocal/flower/node/worker_process.py": "no worker starts without /proc",
     "fedlocal/flower/deploy/allow/launcher.py": "fedlocal-deploy supernode is refused",
     "fedlocal/flower/deploy/processes.py": "fedlocal-deploy starts no program",
     "fedlocal/flower/deploy/watchdog.py": "fedlocal-deploy supernode is refused",
@@ -201,7 +201,7 @@ def test_only_a_typed_n_jobs_is_refused(cli, here, monkeypatch):
     (here / "mine/experiment").mkdir(parents=True)
     recipe = "# @package _global_\nhydra: {launcher: {n_jobs: 2}}\n"
     (here / "mine/experiment/parallel.yaml").write_text(recipe)
-    for module in ("hydra_plugins.fedlocal_sweeps", "fedlocal.cli.sweep_keys"):
+    for module in ("hydra_plugins.fedlocal_sweeps", "fedlocal.cli.sweeps.keys"):
         monkeypatch.setattr(f"{module}.sys", Mock(wraps=sys, platform="win32", argv=sys.argv))
     monkeypatch.delattr(os, "fork", raising=False)
     sweep = "-m", "dataset=quadratic", "K=2", "rounds=2", "H=1,2", "hydra.sweep.dir=sweep"

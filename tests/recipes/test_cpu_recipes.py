@@ -13,10 +13,10 @@ import yaml
 from safetensors.torch import load_file
 from torchvision.transforms.functional import resize, to_pil_image, to_tensor
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import build_run_metadata, compose
+from fedlocal.builders.run import build
 from fedlocal.data import mnist
 from fedlocal.models import lenet5
+from fedlocal.settings.compose import build_run_metadata, compose
 from partitions import niid_bench
 from tests.support.paths import ROOT
 from tests.support.real_data import find_real_data

@@ -11,8 +11,8 @@ import torch
 import yaml
 from hydra.utils import instantiate
 
-from fedlocal.config.compose import build_run_metadata, compose
-from fedlocal.config.model import build_model_factory
+from fedlocal.builders.model import build_model_factory
+from fedlocal.settings.compose import build_run_metadata, compose
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.extended

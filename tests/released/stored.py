@@ -270,7 +270,7 @@ StopAtSignal.on_round = lambda self, run: run.round == {} and os._exit(0)
 # The ServerApp with two nodes in one process, which keep their states in the run's folder.
 SERVE = """
 from fedlocal.flower.client_app import app as client_app
-from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 
 def serve(overrides, folder, **options):

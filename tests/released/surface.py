@@ -77,7 +77,7 @@ def find_error(command: str) -> str:
     """Return why the first job of a command cannot be composed; "" if it can."""
     from hydra.core.override_parser.overrides_parser import OverridesParser
 
-    from fedlocal.config.compose import compose
+    from fedlocal.settings.compose import compose
 
     try:
         first = [

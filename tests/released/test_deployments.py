@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 
 import fedlocal
-from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.submissions import SUBMISSION_FILE, load_submission, locate_submission
-from fedlocal.flower.node_file import load_records
-from fedlocal.flower.server import superseded_rules
-from fedlocal.flower.sites import load_sites
+from fedlocal.flower.node.store import load_records
+from fedlocal.flower.protocol.sites import load_sites
+from fedlocal.flower.server import run_start
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.report.runs import read_rows
 from fedlocal.runs.record.record import load_record
+from fedlocal.settings.errors import ConfigError
 from tests.released.stored import SITE_RUNS, end_of
 from tests.support.flower.lab import NAMES, ROWS, Lab
 from tests.support.gpu_fixtures import engine_in_process  # noqa: F401 - fixture
@@ -123,7 +123,7 @@ def check_refusal(lab, settings, cause):
 
 
 def test_a_deployment_that_lost_clients_continues_only_with_min_nodes(monkeypatch):
-    load = superseded_rules.load_checkpoint
+    load = run_start.load_checkpoint
 
     def load_without_an_update(*arguments):
         saved = load(*arguments)
@@ -132,7 +132,7 @@ def test_a_deployment_that_lost_clients_continues_only_with_min_nodes(monkeypatc
         saved.progress.history[0]["answered"] = 2
         return saved
 
-    monkeypatch.setattr(superseded_rules, "load_checkpoint", load_without_an_update)
+    monkeypatch.setattr(run_start, "load_checkpoint", load_without_an_update)
     lab = restore_lab("8fb1f4b", "states")
     check_refusal(lab, SITE_RUNS["states"], "missing node. To accept that, state runtime.min_nodes")
     lab.run(f"{SITE_RUNS['states']} runtime.min_nodes=3")
@@ -162,7 +162,7 @@ def test_a_deployment_whose_held_out_rows_may_have_leaked_is_refused():
 def test_other_data_than_a_release_read_refuse_a_deployment_before_it_waits_for_sites(monkeypatch):
     lab = restore_lab("8fb1f4b", "states")
     origin = load_origin(lab.folder)._replace(superseded_rules=["parser"])
-    monkeypatch.setattr("fedlocal.flower.server.superseded_rules.load_origin", lambda _: origin)
+    monkeypatch.setattr("fedlocal.flower.server.run_start.load_origin", lambda _: origin)
     monkeypatch.setattr("fedlocal.runs.resume.digest_run_data", lambda _: "new")
     lab.down.update(NAMES)
     check_refusal(lab, SITE_RUNS["states"], "its files were parsed differently")
@@ -172,7 +172,7 @@ def test_a_rule_of_the_table_refuses_a_deployment_before_it_waits_for_sites(monk
     lab = restore_lab("8fb1f4b", "states")
     # As if the run had kept this rule of an earlier release.
     record = replace(load_record(lab.folder), superseded_rules=["drift_rate"])
-    monkeypatch.setattr("fedlocal.flower.server.superseded_rules.load_record", lambda _: record)
+    monkeypatch.setattr("fedlocal.flower.server.run_start.load_record", lambda _: record)
     lab.down.update(NAMES)
     check_refusal(lab, SITE_RUNS["states"], "drift_rate was 1")
 

@@ -45,7 +45,7 @@ COMPONENT_PACKAGES = ("strategies.", "fedlocal.slots.")
 # The other tuples in checkpoints and the files of a run.
 STORED = (
     "fedlocal.flower.server.round_requests.RemoteClients",
-    "fedlocal.flower.transport.Machine",
+    "fedlocal.flower.protocol.transport.Machine",
     "fedlocal.methods.packing.Packed",
     "fedlocal.methods.simulation.MethodState",
     "fedlocal.objective.accuracy.AccuracyCounts",

@@ -13,8 +13,8 @@ from fedlocal.report.names import DisplayNames
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.tabular.results import build_paper_tables
+from fedlocal.report.webpage.charts import build_partition_charts
 from fedlocal.report.webpage.page import build_curve_section
-from fedlocal.report.webpage.partitions import build_partition_charts
 from partitions import Partition
 from tests.support.released import find_stored
 from tests.support.report.folders import cells, method_folder, run_folder

@@ -73,7 +73,7 @@ def test_the_advice_on_divergence_names_the_pair():
 
 @pytest.mark.extended
 def test_the_rate_is_relayed_from_the_log_of_flowers_engine(capsys):
-    from fedlocal.flower.runtime import _print_log_line_if_relevant
+    from fedlocal.flower.engine.runtime import _print_log_line_if_relevant
 
     report_stability(s.vrl_sgd(uplink=SPARSE).bind(SPEC), SPEC.size)
     _print_log_line_if_relevant("", capsys.readouterr().err.strip())

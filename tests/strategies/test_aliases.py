@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 import strategies
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.report.names import DisplayNames
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from strategies.fedopt import fedopt
 from tests.support.runs import final
 from tests.support.strategies_in_conf import OF_FEDOPT, composed, options_of, strategy_of

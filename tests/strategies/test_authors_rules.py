@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import strategies
-from fedlocal.config.components import build_configured_strategy
+from fedlocal.builders.components import build_configured_strategy
 from fedlocal.slots.compress import DCT, ChunkedTopK, TopK
 from fedlocal.slots.inner.lr_schedules import StepRate
 from fedlocal.vectors.trees import ParamSpec

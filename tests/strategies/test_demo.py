@@ -3,7 +3,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from fedlocal.config.components import build_configured_strategy
+from fedlocal.builders.components import build_configured_strategy
 from fedlocal.slots.compress import DCT, ChunkedTopK, TernGrad
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies import demo

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.config.build import build
+from fedlocal.builders.run import build
 from fedlocal.rounds.extensions.deadline import compute_max_traffic
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.rounds.messages.payload import pack_broadcast

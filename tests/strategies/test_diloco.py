@@ -3,7 +3,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from fedlocal.config.components import build_configured_strategy
+from fedlocal.builders.components import build_configured_strategy
 from fedlocal.slots.compress import Cast
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.diloco import diloco

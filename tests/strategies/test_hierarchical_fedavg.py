@@ -5,7 +5,7 @@ from math import inf
 import numpy as np
 import pytest
 
-from fedlocal.config.build import build
+from fedlocal.builders.run import build
 from fedlocal.rounds.clock import Clock, RegionClock, Trace
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ledger import load_ledger, pack_records, save_ledger, unpack_records

@@ -2,7 +2,7 @@ from functools import partial
 
 import pytest
 
-from fedlocal.config.components import build_configured_strategy
+from fedlocal.builders.components import build_configured_strategy
 from strategies import muloco
 from tests.oracles.chunks import by_tensor, statistical
 from tests.oracles.low_communication import compressed_diloco, muon

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
+from fedlocal.settings.compose import compose
 from tests.oracles.local_sgd import local_sgd
 from tests.support.problems.least_squares import distance, least_squares
 from tests.support.runs import final

@@ -3,7 +3,7 @@
 import pytest
 
 from fedlocal import MOON
-from fedlocal.config.build import build
+from fedlocal.builders.run import build
 from tests.support.runs import final
 from tests.support.strategies_in_conf import SETTINGS, composed
 

@@ -3,7 +3,7 @@ from math import ceil
 
 import pytest
 
-from fedlocal.config.components import build_configured_strategy
+from fedlocal.builders.components import build_configured_strategy
 from fedlocal.slots.compress import BinMeans, ChunkedTopK, DecayedFeedback, Identity, TopK
 from strategies import diloco, sparse_loco
 from tests.oracles.chunks import by_tensor, statistical, top_of_chunks

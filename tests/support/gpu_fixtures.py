@@ -4,12 +4,12 @@ import pytest
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.hydra_config import HydraConfig
 
-from fedlocal.config.compose import KNOWN_COMPOSITIONS
-from fedlocal.flower import runtime
-from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as client_app
-from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.engine import runtime
+from fedlocal.flower.node.build import clear_node_caches
 from fedlocal.flower.server_app import app as server_app
+from fedlocal.flower.user_app.inprocess import run_in_process
+from fedlocal.settings.compose import KNOWN_COMPOSITIONS
 from fedlocal.utils.outputs import DuplicateLogFilter
 from tests.support import fake_cuda
 
@@ -32,7 +32,7 @@ def engine_in_process(monkeypatch, capsys):
         before = capsys.readouterr().out
         with monkeypatch.context() as apart:
             # The server is another process, which knows nothing of the command's.
-            apart.setattr("fedlocal.config.run_banner.NOTICES", DuplicateLogFilter())
+            apart.setattr("fedlocal.builders.job.NOTICES", DuplicateLogFilter())
             apart.setattr(HydraConfig.instance(), "cfg", None)
             apart.setattr(GlobalHydra.instance(), "hydra", None)
             if composed:

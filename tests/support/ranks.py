@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 IMPORTED = [
-    *("tests.conftest", "fedlocal.cli.main", "fedlocal.cli.processes", "matplotlib.figure"),
+    *("tests.conftest", "fedlocal.cli.main", "fedlocal.cli.sweeps.processes", "matplotlib.figure"),
     *("tests.runtime.test_ranks", "tests.runtime.test_rank_commands"),
     *("tests.runtime.test_rank_exchanges", "torch._dynamo", "tests.support.user_loop"),
 ]

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.components import build_configured_strategy as configured
-from fedlocal.config.compose import compose_overrides
-from fedlocal.config.resolvers import register_resolvers
+from fedlocal.builders.components import build_configured_strategy as configured
+from fedlocal.settings.compose import compose_overrides
+from fedlocal.settings.hydra_state import register_resolvers
 from fedlocal.slots.strategy import Strategy
 from tests.support.paths import ROOT
 

@@ -54,8 +54,8 @@ NOT_ON_WINDOWS = {
     "Flower's engine does not run, and Ray may be missing": (
         f"{_PRIVATE_API}[`ray_bootstrap_config.yaml`",
         "tests/flower/deploy/allow/test_overrides.py::test_a_target_is_the_apps_own_definition[ray",
-        "tests/flower/test_engine.py::test_a_superlink_that_does_not_start",
-        "tests/flower/test_isolation.py",
+        "tests/flower/engine/test_engine.py::test_a_superlink_that_does_not_start",
+        "tests/flower/host/test_isolation.py",
     ),
     "torch has no HashStore": (
         f"{_PROGRAM}[8fb1f4b-own_loop]",
@@ -66,9 +66,9 @@ NOT_ON_WINDOWS = {
         f"{_PRIVATE_API}[`ProcessGroup._get_backend`",
     ),
     "there is no SIGKILL": (
-        "tests/flower/client/test_worker.py",
+        "tests/flower/node/test_worker.py",
         "tests/flower/shared/test_real_engine.py",
-        "tests/flower/test_process_groups.py",
+        "tests/flower/host/test_process_groups.py",
     ),
     "there is no fork": (
         "tests/flower/deploy/allow/test_launcher_memory.py::test_a_fork_leaves_young_garbage",

@@ -12,7 +12,7 @@ import yaml
 
 import fedlocal.rounds.single_round
 from fedlocal.tracking import WandbTracker
-from fedlocal.tracking.wandb_history import WandbHistoryWriter
+from fedlocal.tracking.wandb_sharing import WandbHistoryWriter
 from tests.support.paths import ROOT
 
 SMALL = ("dataset=quadratic", "K=2", "H=2", "rounds=2")

@@ -1,5 +1,5 @@
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.tracking.stdout import StdoutTracker
+from fedlocal.tracking.tracker_group import StdoutTracker
 
 
 def row(index: int, loss: float | None) -> dict:

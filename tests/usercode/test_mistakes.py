@@ -18,12 +18,12 @@ from torch.utils.data import DataLoader, TensorDataset
 import fedlocal
 import strategies
 from fedlocal import MSE, CrossEntropy
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.objective.checks.dry_run import IN_PLACE_ADVICE
 from fedlocal.objective.losses import squared_error
 from fedlocal.runtime import Vmapped
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from strategies import local_sgd
 from tests.support.choices import sample
 from tests.usercode import mine

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from fedlocal.config.build import build
+from fedlocal.builders.run import build
 from fedlocal.rounds.cohorts import runner
 from fedlocal.utils.machine import memory
 from tests.support.strategies_in_conf import composed

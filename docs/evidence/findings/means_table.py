@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from fedlocal.report.analysis.results import get_metric_direction
 from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.names import DEFAULT_NAMES
-from fedlocal.report.selection.conditions import split_comparison_keys
+from fedlocal.report.selection.columns import split_comparison_keys
 from fedlocal.report.tabular.columns import UNITS, build_result_column, choose_unit
 from fedlocal.report.tabular.table import Cell, Column, Table
 

@@ -16,9 +16,8 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
+from fedlocal.builders.run import build
 from fedlocal.cli.check.cases import AUTOCAST, DeviceTestCase
-from fedlocal.config.build import build
-from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import initial_progress
@@ -28,6 +27,7 @@ from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.trainers import run_to_completion
 from fedlocal.runtime.tracing import backends
 from fedlocal.runtime.tracing.trace import shorten_error
+from fedlocal.settings.compose import build_run_metadata, compose
 from fedlocal.utils.files.reading import read_json
 from fedlocal.utils.files.run_layout import MODEL, SUMMARY
 from fedlocal.utils.machine.device import has_float64, use_cudnn_determinism

@@ -26,7 +26,7 @@ from fedlocal.flower.deploy.machine_settings import (
 )
 from fedlocal.flower.deploy.processes import Program, supervise
 from fedlocal.flower.deploy.submissions import load_submissions
-from fedlocal.flower.isolation import find_free_port
+from fedlocal.flower.host.isolation import find_free_port
 from fedlocal.utils.files.folder_lock import lock_folder
 from fedlocal.utils.machine.systems import is_windows
 from fedlocal.utils.outputs import escape_unencodable_output
@@ -117,7 +117,7 @@ def _renew_certificate(options: argparse.Namespace) -> int:
 
 def _print_app_hash(options: argparse.Namespace) -> int:
     """Run `fedlocal-deploy hash`: print the hash by which a site allows an app."""
-    from fedlocal.flower.deploy.allow.app_hash import compute_app_hash
+    from fedlocal.flower.deploy.allow.rules import compute_app_hash
 
     app: Path | None = options.app
     if app is not None and (not app.is_dir() or (app / folders.NODE_KEY).exists()):

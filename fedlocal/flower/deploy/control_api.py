@@ -15,7 +15,7 @@ from flwr.proto import control_pb2
 from flwr.supercore.control import ControlHttpClient
 
 from fedlocal.flower.deploy.superlink_and_supernode import CONNECTION, get_flower_home
-from fedlocal.flower.isolation import build_no_proxy_env
+from fedlocal.flower.host.isolation import build_no_proxy_env
 from fedlocal.utils.files.reading import read_toml
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from flwr.app import Error, Message
 from flwr.supernode import start_client_internal
 
-from fedlocal.flower.wire_numbers import ErrorCode
+from fedlocal.flower.host.wire_numbers import ErrorCode
 
 
 def patch_crashed_tasks() -> None:

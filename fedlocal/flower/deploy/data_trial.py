@@ -16,7 +16,7 @@ from fedlocal.data.loaders.nodes.site_function import (
 )
 from fedlocal.data.loaders.vision.image_cache import UnequalSizes
 from fedlocal.data.tables.columns import format_name_list
-from fedlocal.flower.event_log import describe_error
+from fedlocal.flower.host.event_log import describe_error
 
 # Height and width at which images of different sizes are summarized.
 _IMAGE_SIZE = 224

@@ -18,7 +18,7 @@ import psutil
 from fedlocal.flower.deploy import folders, processes
 from fedlocal.flower.deploy.constraints import CONSTRAINTS
 from fedlocal.flower.deploy.submissions import SUBMITTED
-from fedlocal.flower.isolation import find_free_port
+from fedlocal.flower.host.isolation import find_free_port
 from fedlocal.utils.files.folder_lock import is_folder_locked
 from fedlocal.utils.text import escape_control_characters
 

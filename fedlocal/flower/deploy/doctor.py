@@ -15,15 +15,15 @@ from fedlocal.flower.deploy.machine_settings import (
     load_node_settings,
     load_port,
 )
-from fedlocal.flower.deploy.proxy import get_software_versions
-from fedlocal.flower.deploy.running_service import (
+from fedlocal.flower.deploy.node_status import (
     RunningServiceInfo,
     find_superlink,
     find_supernode,
     format_restart_advice,
 )
+from fedlocal.flower.deploy.proxy import get_software_versions
 from fedlocal.flower.limits.settings import Limits
-from fedlocal.flower.roster import ROSTER, load_roster
+from fedlocal.flower.protocol.roster import ROSTER, load_roster
 from fedlocal.utils.machine.systems import is_windows
 
 

@@ -6,7 +6,7 @@ Each patch has its own module, whose import fails if Flower has removed a name t
 import subprocess
 
 from fedlocal.flower.deploy.task_signal import signal_task
-from fedlocal.flower.optional_patches import skip_patch_if_target_is_gone
+from fedlocal.flower.host.optional_patches import skip_patch_if_target_is_gone
 
 
 def patch_supernode(launcher: subprocess.Popen[bytes] | None) -> None:

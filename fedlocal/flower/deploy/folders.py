@@ -17,7 +17,7 @@ from pathlib import Path
 import tomli_w
 
 from fedlocal.flower.deploy import certificates
-from fedlocal.flower.deploy.allow.app_hash import format_default_rules
+from fedlocal.flower.deploy.allow.rules import format_default_rules
 from fedlocal.flower.deploy.constraints import CONSTRAINTS, format_pip_constraints
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
@@ -27,7 +27,7 @@ from fedlocal.flower.deploy.machine_settings import (
     format_address,
     require_file,
 )
-from fedlocal.flower.roster import NODE_KEY, ROSTER, check_site_names, load_roster
+from fedlocal.flower.protocol.roster import NODE_KEY, ROSTER, check_site_names, load_roster
 from fedlocal.utils.files.reading import read_toml
 from fedlocal.utils.files.writing import write_atomically
 

@@ -8,7 +8,7 @@ from os.path import abspath
 from pathlib import Path
 from typing import Any
 
-from fedlocal.flower.roster import ROSTER, Roster, load_private_key, load_roster
+from fedlocal.flower.protocol.roster import ROSTER, Roster, load_private_key, load_roster
 from fedlocal.utils.files.reading import read_toml
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.text import escape_control_characters

@@ -27,8 +27,8 @@ from fedlocal.flower.deploy.submissions import (
     save_submission,
     warn_once,
 )
-from fedlocal.flower.event_log import append_event
-from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED
+from fedlocal.flower.host.event_log import append_event
+from fedlocal.flower.protocol.sites import RESUMABLE, SUPERLINK_FAILED
 from fedlocal.migrations import read_stored
 from fedlocal.utils.files.folder_lock import is_folder_locked, lock_folder
 from fedlocal.utils.files.run_layout import STOP, SUMMARY

@@ -21,7 +21,7 @@ from fedlocal.flower.deploy.machine_settings import (
     split_address,
 )
 from fedlocal.flower.deploy.submissions import load_submissions
-from fedlocal.flower.roster import (
+from fedlocal.flower.protocol.roster import (
     NODE_KEY,
     ROSTER,
     Roster,

@@ -9,7 +9,7 @@ from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.constraints import CONSTRAINTS
 from fedlocal.flower.deploy.machine_settings import REQUEST
 from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions
-from fedlocal.flower.roster import (
+from fedlocal.flower.protocol.roster import (
     MIN_MASKED_SITES,
     ROSTER,
     Roster,

@@ -12,7 +12,7 @@ from typing import Any
 
 from flwr.supernode import start_client_internal
 
-from fedlocal.flower.polling import choose_poll_interval
+from fedlocal.flower.host.polling import choose_poll_interval
 
 # A poll for a message is a request to the SuperLink, while a reply is in the node's own memory.
 _MIN_MESSAGE_SECONDS = 0.2

@@ -26,8 +26,8 @@ from fedlocal.flower.deploy.submissions import (
     load_submissions,
     locate_submission,
     save_submission,
+    store_app,
 )
-from fedlocal.flower.deploy.submitted_app import store_app
 from fedlocal.utils.files.folder_lock import is_folder_locked
 from fedlocal.utils.files.run_layout import STOP
 from fedlocal.utils.text import escape_control_characters

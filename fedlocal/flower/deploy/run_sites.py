@@ -8,8 +8,8 @@ from fedlocal.flower.deploy.folders import list_site_names
 from fedlocal.flower.deploy.membership import ROSTERS
 from fedlocal.flower.deploy.status import read_latest_metrics
 from fedlocal.flower.deploy.submissions import Submission
-from fedlocal.flower.roster import MIN_MASKED_SITES, ROSTER, load_roster
-from fedlocal.flower.sites import Site, format_site_names, load_sites
+from fedlocal.flower.protocol.roster import MIN_MASKED_SITES, ROSTER, load_roster
+from fedlocal.flower.protocol.sites import Site, format_site_names, load_sites
 from fedlocal.utils.files.reading import FileRefused
 
 

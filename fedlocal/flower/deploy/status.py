@@ -11,9 +11,9 @@ from typing import Any
 from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.control_api import ControlApi
-from fedlocal.flower.deploy.running_service import find_superlink, format_restart_advice
+from fedlocal.flower.deploy.node_status import find_superlink, format_restart_advice
 from fedlocal.flower.deploy.submissions import Submission, load_submissions
-from fedlocal.flower.sites import load_site_activity, load_sites
+from fedlocal.flower.protocol.sites import load_site_activity, load_sites
 from fedlocal.migrations import read_stored
 from fedlocal.utils.files.run_layout import METRICS_CSV, ORIGIN
 

@@ -14,7 +14,7 @@ from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy.allow.rules import load_site_allowlist
 from fedlocal.flower.deploy.machine_settings import ConfigValue, NodeSettings, format_address
 from fedlocal.flower.deploy.processes import Program
-from fedlocal.flower.isolation import NO_TELEMETRY_ENV, build_no_proxy_env, find_free_port
+from fedlocal.flower.host.isolation import NO_TELEMETRY_ENV, build_no_proxy_env, find_free_port
 from fedlocal.utils.files.reading import read_toml
 from fedlocal.utils.files.writing import write_atomically
 from fedlocal.utils.machine.memory import build_huge_pages_env

@@ -29,7 +29,7 @@ from pathlib import Path
 import psutil
 
 from fedlocal.flower.deploy.flower_patches import patch_superlink, patch_supernode
-from fedlocal.flower.message_memory import start_garbage_collector_thread
+from fedlocal.flower.host.message_memory import start_garbage_collector_thread
 
 _PROXY_FLAGS = ("--proxy", "--open-proxy")
 _LAUNCHER = "fedlocal.flower.deploy.allow.launcher"

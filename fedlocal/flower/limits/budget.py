@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.flower.limits.settings import Limits
-from fedlocal.flower.refusals import BudgetSpent, Declined
+from fedlocal.flower.protocol.refusals import BudgetSpent, Declined
 from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.files.checksums import digest_json
 from fedlocal.utils.files.reading import FileRefused, read_json, wrap_parse_errors

@@ -1,18 +1,24 @@
 """The bytes that secure aggregation adds to a request, and the bytes of a masked reply."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 from zlib import crc32
 
 import numpy as np
 from flwr.app import ConfigRecord, RecordDict
 
-from fedlocal.flower.handshake import encode_handshake
-from fedlocal.flower.records import CHANGED_IN_TRANSIT, RunSpec, decode_reply, encode_reply
-from fedlocal.flower.refusals import Refused
-from fedlocal.flower.secure.fixed_point import WORD, Words
-from fedlocal.flower.secure.masks import OFFER_BYTES
-from fedlocal.utils.arrays import FloatArray
+from fedlocal.flower.protocol.handshake import encode_handshake
+from fedlocal.flower.protocol.records import (
+    CHANGED_IN_TRANSIT,
+    RunSpec,
+    decode_reply,
+    encode_reply,
+    map_clients_to_partitions,
+)
+from fedlocal.flower.protocol.refusals import Refused
+from fedlocal.flower.secure.masks import OFFER_BYTES, WORD, Words
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.arrays import FloatArray, IntArray
 
 # Records of requests: the terms of a sum, and the request for an offer.
 TERMS = "terms"
@@ -21,6 +27,11 @@ CHECKSUM_BYTES = 4
 _WEIGHT_DTYPE = np.dtype("<f8")
 # Shape [words, n] of each part of a masked reply.
 Shapes = Sequence[tuple[int, int]]
+
+FULL_BATCH_REASON = (
+    "a run with full gradients, or with a batch that holds all rows of a site, cannot continue"
+    " without a site, because the sums with and without that site would reveal its update"
+)
 
 
 class SecureSumKeysAndWeights(NamedTuple):
@@ -151,3 +162,39 @@ def _compute_checksum(*pieces: bytes | memoryview) -> bytes:
     for piece in pieces:
         value = crc32(piece, value)
     return value.to_bytes(CHECKSUM_BYTES)
+
+
+def list_remaining_clients(
+    num_clients: int, num_sites: int, lost_sites: Collection[int]
+) -> IntArray:
+    """Return the ids of the clients that remain after some sites have permanently left a run.
+
+    The clients are divided among the original `num_sites` sites in consecutive blocks. `lost_sites`
+    has the indices of the sites that have left.
+
+    >>> list_remaining_clients(5, 4, [0]).tolist()
+    [2, 3, 4]
+    """
+    return np.flatnonzero(
+        ~np.isin(map_clients_to_partitions(num_clients, num_sites), [*lost_sites])
+    )
+
+
+def has_full_batch_client(sim: Simulation, clients: IntArray) -> bool:
+    """Return whether any of these clients computes a gradient on its entire dataset.
+
+    That happens if its batch holds all its examples, or if the strategy needs full gradients. Such
+    a gradient can repeat, so secure sums with and without a site could reveal that site's update.
+    """
+    strategy = sim.strategy
+    is_full = bool((sim.widths[clients] >= sim.clients.sizes[clients]).any())
+    correction = strategy.correction
+    return is_full or correction.reads_all_data or correction.needs_gradient_exchange
+
+
+def explain_unsupported_batch_order(order: str) -> str:
+    """Return why secure aggregation refuses a `batch_order` other than "round"."""
+    return (
+        f"with batch_order={order}, two masked sums could repeat the same batches, and so reveal a"
+        " lost site's update; leave batch_order out"
+    )

@@ -1,17 +1,20 @@
 """Report the rounds in which each site took part, and the updates that it sent."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import groupby
+from time import monotonic
 from typing import Any
 
 import numpy as np
 
-from fedlocal.flower.node import map_clients_to_partitions
+from fedlocal.flower.protocol.records import map_clients_to_partitions
+from fedlocal.flower.protocol.sites import Site
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import Site
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.ledger import RoundRecord
+from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.run_warnings import get_logger
 
@@ -19,6 +22,9 @@ log = get_logger(__name__)
 
 # Ranges of rounds that the closing message lists for a site.
 MAX_LISTED_RANGES = 8
+
+# Shortest time between two writes, so that a quick exchange needs none.
+_SAVE_SECONDS = 1.0
 
 
 def compute_participation_ranges(
@@ -121,3 +127,45 @@ def _group_consecutive(numbers: Sequence[int]) -> Iterator[list[int]]:
     for _, group in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]):
         stretch = [number for _, number in group]
         yield [stretch[0], stretch[-1]]
+
+
+def count_update(registry: SiteRegistry, partition: int, plan: RoundPlan) -> None:
+    """Count a site's usable reply to a training request, if any of its clients has trained."""
+    if len(plan.members) and not plan.gradients_only:
+        registry.activity.count_update(registry.sites[partition])
+
+
+@contextmanager
+def track_open_requests(
+    registry: SiteRegistry, partitions: Mapping[int, int]
+) -> Iterator[Callable[[Collection[int]], None]]:
+    """Record a request to each site as open, at most until the end of the block.
+
+    Args:
+        registry: The sites.
+        partitions: The partition ids of the asked sites, by node id.
+
+    Yields:
+        A function that takes the ids of the nodes that are still awaited, and saves any change.
+    """
+    sites = {node: registry.sites[partition] for node, partition in partitions.items()}
+    saved_at = monotonic()
+    num_saved = 0
+
+    def save_changes(awaited: Collection[int]) -> None:
+        nonlocal saved_at, num_saved
+        if len(awaited) == num_saved or monotonic() - saved_at < _SAVE_SECONDS:
+            return
+        for node in sites.keys() - awaited:
+            registry.activity.close_request(sites[node])
+        registry.save()
+        saved_at = monotonic()
+        num_saved = len(awaited)
+
+    for site in sites.values():
+        registry.activity.open_request(site)
+    try:
+        yield save_changes
+    finally:
+        for site in sites.values():
+            registry.activity.close_request(site)

@@ -8,15 +8,17 @@ from typing import Any
 import numpy as np
 from flwr.app import RecordDict
 
-from fedlocal.flower.method_payloads import (
+from fedlocal.flower.protocol.records import (
     EMPTY_PAYLOAD,
+    NO_ROUND,
+    Delivery,
+    TrainRequest,
     decode_scores_by_eval_set,
     decode_update,
     encode_payload,
+    encode_train_request,
+    map_clients_to_partitions,
 )
-from fedlocal.flower.node import Delivery, map_clients_to_partitions
-from fedlocal.flower.node_store import NO_ROUND
-from fedlocal.flower.records import TrainRequest, encode_train_request
 from fedlocal.flower.server.quorum import request_until_quorum
 from fedlocal.flower.server.remote_population import RemoteSites
 from fedlocal.flower.server.round_requests import RemoteClients, Request, add_expected_data_version

@@ -8,16 +8,21 @@ from flwr.app import RecordDict
 from safetensors.torch import load_file
 from torch import Tensor
 
-from fedlocal.flower.method_payloads import EMPTY_PAYLOAD
-from fedlocal.flower.node import Delivery, list_partition_clients
-from fedlocal.flower.node_models import encode_global_model, encode_run_end_notice
-from fedlocal.flower.node_store import NO_ROUND
-from fedlocal.flower.records import RunSpec, TrainRequest, encode_train_request
+from fedlocal.flower.protocol.closing import encode_global_model, encode_run_end_notice
+from fedlocal.flower.protocol.records import (
+    EMPTY_PAYLOAD,
+    NO_ROUND,
+    Delivery,
+    RunSpec,
+    TrainRequest,
+    encode_train_request,
+    list_partition_clients,
+)
+from fedlocal.flower.protocol.sites import format_site_names
 from fedlocal.flower.server.method_population import MethodNodes
 from fedlocal.flower.server.quorum import RequestWriter, request_until_quorum
 from fedlocal.flower.server.round_requests import Request, build_round_requests, serialize_requests
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import format_site_names
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
 from fedlocal.rounds.evaluations.evaluated_model import (

@@ -8,11 +8,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from flwr.app import RecordDict
 
-from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.processes import MARKER_VARIABLE
-from fedlocal.flower.eager_steps import adopt_node_eager_fallback
-from fedlocal.flower.inline_payloads import inline_payloads, restore_inlined_payloads
-from fedlocal.flower.refusals import (
+from fedlocal.flower.protocol.eager_steps import adopt_node_eager_fallback
+from fedlocal.flower.protocol.plain_records import inline_payloads, restore_inlined_payloads
+from fedlocal.flower.protocol.refusals import (
     BUDGET_SPENT,
     CAUSES_BEFORE_COMPUTING,
     DECLINED,
@@ -21,21 +20,22 @@ from fedlocal.flower.refusals import (
     decode_refusal,
     read_refusal_cause,
 )
+from fedlocal.flower.protocol.sites import format_site_names
+from fedlocal.flower.protocol.transport import NodesMissing, send_and_stream_replies
 from fedlocal.flower.secure.messages import NEW_OFFER
+from fedlocal.flower.server.attendance import count_update, track_open_requests
 from fedlocal.flower.server.round_requests import (
     PayloadReader,
     Request,
     decode_replies_and_plan_retries,
     decode_reply_values,
 )
-from fedlocal.flower.server.site_activity import count_update, track_open_requests
 from fedlocal.flower.server.site_registry import MAX_POLL_SECONDS, SiteRegistry
-from fedlocal.flower.sites import format_site_names
-from fedlocal.flower.transport import NodesMissing, send_and_stream_replies
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.client.trace_status import TraceStatus
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.text import escape_control_characters, format_count

@@ -1,9 +1,17 @@
-"""Clients on Flower's nodes, as seen by the server."""
+"""Clients on Flower's nodes, as seen by the server.
 
-from collections.abc import Iterator
+Add up large uploads one at a time, so that the server's memory does not grow with the sites.
+
+The rounding of a sum depends on its order and on who has answered. To get the bits of a simulation,
+uploads wait in temporary files until the round's members are known.
+"""
+
+import gc
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,16 +20,9 @@ from flwr.app import RecordDict
 from rich.filesize import decimal
 from torch import Tensor
 
-from fedlocal.flower.node import map_clients_to_partitions
-from fedlocal.flower.node_store import NO_ROUND
-from fedlocal.flower.records import decode_score
+from fedlocal.flower.protocol.records import NO_ROUND, decode_score, map_clients_to_partitions
+from fedlocal.flower.protocol.sites import Site, has_default_names
 from fedlocal.flower.server.attendance import summarize_sites
-from fedlocal.flower.server.evaluation_cache import EvaluationCache
-from fedlocal.flower.server.large_uploads import (
-    create_offloading_decoder,
-    should_sum_incrementally,
-    sum_uploads_incrementally,
-)
 from fedlocal.flower.server.quorum import request_until_quorum
 from fedlocal.flower.server.round_requests import (
     PayloadReader,
@@ -34,10 +35,12 @@ from fedlocal.flower.server.round_requests import (
 )
 from fedlocal.flower.server.site_data import DataChanged, list_sites_with_changed_data
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import has_default_names
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
+from fedlocal.rounds.cohorts.client_table import concatenate_on_disk
+from fedlocal.rounds.cohorts.memory_needs import list_individual_update_readers
+from fedlocal.rounds.cohorts.streaming import UploadSums
 from fedlocal.rounds.evaluations.client_columns import (
     is_optional_score,
     list_client_score_names,
@@ -45,15 +48,64 @@ from fedlocal.rounds.evaluations.client_columns import (
 )
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, plan_evaluation
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.interfaces import SitePopulation
+from fedlocal.rounds.extensions.base import has_synchronous_rounds
+from fedlocal.rounds.interfaces import SitePopulation, argsort_by_most_steps
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.formats import draw_compression_randomness
 from fedlocal.rounds.metrics import build_exchanged_bytes_summary
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, select_global_models
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.machine.memory import LARGEST_BLOCK_BYTES, release_freed_memory
 from fedlocal.vectors.rng import Purpose
-from fedlocal.vectors.trees import expand, is_absent, stack, tree_map
+from fedlocal.vectors.rows import unwrap_shared_rows
+from fedlocal.vectors.running_sums import count_rows_per_block, is_too_large_to_stack
+from fedlocal.vectors.trees import expand, is_absent, leaves, stack, take, tree_map
+
+
+class EvaluationCache:
+    """Caches the models and scores fetched from the sites, until the run's state or data change."""
+
+    def __init__(self) -> None:
+        self._state_key: Hashable = None
+        self._answers: dict[Hashable, dict[int, Any]] = {}
+
+    def fetch(
+        self,
+        state: RunState,
+        sites: Sequence[Site],
+        plan: RoundPlan,
+        ask: Callable[[], dict[int, Any]],
+    ) -> dict[int, Any]:
+        """Return the evaluation results of a plan by client; `ask` is called on a cache miss."""
+        state_key = _build_cache_key(state, sites)
+        if state_key != self._state_key:
+            self.clear()
+            self._state_key = state_key
+        request = plan.scores, plan.members.tobytes()
+        if request not in self._answers:
+            self._answers[request] = ask()
+        return self._answers[request]
+
+    def clear(self) -> None:
+        """Free the answers, which may hold a model for each client."""
+        self._answers.clear()
+
+
+def _build_cache_key(state: RunState, sites: Sequence[Site]) -> Hashable:
+    """Return a key that changes whenever cached evaluation results become stale.
+
+    It covers the round, each client's last accepted round, the global model and the sites' data
+    versions. A state that is saved to a checkpoint and loaded again has the same key.
+    """
+    broadcast = unwrap_shared_rows((state.server.anchor, state.server.buffers))
+    return (
+        state.round_index,
+        state.clients.counted.tobytes(),
+        tuple(map(params_sha256, leaves(broadcast))),
+        tuple((site.examples, site.data_version) for site in sites),
+    )
 
 
 @dataclass(frozen=True, eq=False)
@@ -339,3 +391,70 @@ def _mark_round_accepted(
     counted = remote.counted.copy()
     counted[client_ids] = plan.round_index
     return remote._replace(counted=counted)
+
+
+def should_sum_incrementally(sim: Simulation, num_uploads: int) -> bool:
+    """Return whether to add up a round's client uploads one at a time, to save server memory.
+
+    This is done if `num_uploads` model updates are too large to stack in one tensor, and the run
+    can work with their sums alone.
+    """
+    return (
+        is_too_large_to_stack(num_uploads, len(sim.start))
+        and has_synchronous_rounds(sim)
+        and not sim.once(list_individual_update_readers)
+    )
+
+
+def create_offloading_decoder(
+    sim: Simulation, decode: PayloadReader, folder: Path | None
+) -> PayloadReader:
+    """Wrap the upload decoder `decode` so that it moves each decoded upload to a temporary file.
+
+    This bounds the server's memory while it waits for other sites. `decode` is returned unchanged
+    if the model is small, or if there is no `folder` for the files.
+    """
+    if folder is None or count_rows_per_block(len(sim.start)) > 1:
+        return decode
+
+    def read_and_spill(client: int, data: bytes) -> Upload:
+        if len(data) > LARGEST_BLOCK_BYTES:
+            # The chunks of the download are still in reference cycles.
+            gc.collect()
+            release_freed_memory()
+        upload = decode(client, data)
+        try:
+            return take(concatenate_on_disk(iter([expand(upload, 1)]), 1, folder), 0)
+        except OSError:
+            # If the disk is full, the upload stays in memory.
+            return upload
+
+    return read_and_spill
+
+
+def sum_uploads_incrementally(
+    sim: Simulation,
+    state: RunState,
+    plan: RoundPlan,
+    uploads: dict[int, Upload],
+    reached_clients: IntArray,
+) -> Answers:
+    """Add up the clients' uploads one at a time, and return the round's `Answers` with the sums.
+
+    This replaces stacking the uploads when they are too large for that.
+
+    Each upload is removed from `uploads` to free its memory. `reached_clients` lists the clients
+    that have received the broadcast.
+    """
+    members = plan.members[np.isin(plan.members, [*uploads])]
+    like = sim.start
+    choice = tree_map(lambda t: t.to(like.device), stack([uploads[k].choice for k in members]))
+    sums = UploadSums(sim, state, plan, members, choice)
+    for positions in argsort_by_most_steps(plan.steps_of(members))[:, None]:
+        ids = members[positions]
+        upload = tree_map(lambda t: t.to(like.device)[None], uploads.pop(ids[0]))
+        noise = draw_compression_randomness(
+            sim.strategy.uplink, Purpose.UPLINK, ids, plan.round_index, sim.seed, like
+        )
+        sums.put(positions, (upload, noise))
+    return Answers(members, reached_clients, *sums.build_summed_upload())

@@ -8,27 +8,31 @@ import numpy as np
 from flwr.app import RecordDict
 from torch import Tensor
 
-from fedlocal.flower.eager_steps import add_eager_fallback_flag
-from fedlocal.flower.node import Delivery, list_partition_clients
-from fedlocal.flower.node_data import DATA, encode_data_size_and_version
-from fedlocal.flower.node_store import NO_ROUND
-from fedlocal.flower.noise_reports import add_expected_dp_settings
-from fedlocal.flower.records import (
+from fedlocal.flower.protocol.eager_steps import add_eager_fallback_flag
+from fedlocal.flower.protocol.handshake import (
+    DATA,
+    add_expected_dp_settings,
+    encode_data_size_and_version,
+)
+from fedlocal.flower.protocol.records import (
     BROADCAST,
+    NO_ROUND,
+    Delivery,
     RunSpec,
     TrainRequest,
     decode_reply,
     encode_train_request,
+    list_partition_clients,
 )
-from fedlocal.flower.refusals import (
+from fedlocal.flower.protocol.refusals import (
     HOOK_FAILED,
     LOST_STATE,
     SITE_CHANGE_CAUSES,
     STALE_MODEL,
     decode_refusal,
 )
-from fedlocal.flower.sites import Site
-from fedlocal.flower.transport import Machine
+from fedlocal.flower.protocol.sites import Site
+from fedlocal.flower.protocol.transport import Machine
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.cohorts.cohort import get_consumed_batch_counts

@@ -8,10 +8,10 @@ from math import ceil
 import torch
 from omegaconf import DictConfig, open_dict
 
-from fedlocal.config.build import build
-from fedlocal.config.errors import ConfigError
-from fedlocal.config.job import Job
+from fedlocal.builders.job import Job
+from fedlocal.builders.run import build
 from fedlocal.data.clients.clients import Clients
+from fedlocal.data.loaders.nodes.row_sides import IMMOVABLE, MIXED_GROUP, UNRECOGNIZED
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.machines.agreement import (
     add_schema_to_summary,
@@ -19,21 +19,47 @@ from fedlocal.data.tables.machines.agreement import (
     read_schema,
     warn_of_data_format_differences,
 )
-from fedlocal.flower.handshake import HandshakeReply
-from fedlocal.flower.node_data import describe_data_change
-from fedlocal.flower.runtime import has_secure_aggregation
+from fedlocal.flower.engine.runtime import has_secure_aggregation
+from fedlocal.flower.protocol.handshake import (
+    RECORDED,
+    TOO_FEW,
+    UNPROVEN,
+    HandshakeReply,
+    describe_data_change,
+    read_split_status,
+)
+from fedlocal.flower.protocol.sites import Site, format_site_names, has_default_names
 from fedlocal.flower.server.site_noise import account_for_site_dp_noise
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.server.split_checks import explain_possible_split_change, has_data_changed
-from fedlocal.flower.sites import Site, format_site_names, has_default_names
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.round_setup import init_compact_server
+from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves
 
 log = get_logger(__name__)
+
+_REASONS = {
+    UNRECOGNIZED: (
+        "its data have changed, and too few of its rows are recognized as held out or as training"
+        " rows. This also happens if a site's function fits a scaling or a vocabulary to the data."
+        " Restore the data"
+    ),
+    MIXED_GROUP: (
+        "its data have changed, and a group now has both held-out rows and rows that the run has"
+        " trained on. Remove that group or restore the data"
+    ),
+    IMMOVABLE: (
+        "its data have changed, and rows have moved between its training set and its test set,"
+        " which are read in different ways. Return each row to its earlier set"
+    ),
+    TOO_FEW: (
+        "its data have changed, and fewer held-out rows remain than its rule allow.least_rows"
+        " needs. Restore the data"
+    ),
+}
 
 
 class DataChanged(Exception):
@@ -265,3 +291,28 @@ def _describe_site_data_change(site: Site, handshake: HandshakeReply) -> str:
     """Return a message that a site's data have changed, given its latest handshake reply."""
     change = describe_data_change(site.examples, handshake.machine.examples)
     return f"the data of site {site.name} have changed: {change}"
+
+
+def has_data_changed(site: Site, handshake: HandshakeReply) -> bool:
+    """Return whether a site's handshake reports another row count or data version than stored."""
+    return (site.examples, site.data_version) != (
+        handshake.machine.examples,
+        handshake.data_version,
+    )
+
+
+def explain_possible_split_change(site: Site, handshake: HandshakeReply) -> str:
+    """Return why a site's train/test split may have changed, with the remedy; "" if it is valid."""
+    status = read_split_status(handshake.machine.outline)
+    if not site.examples or status in ("", RECORDED):
+        return ""
+    if status in _REASONS:
+        return _REASONS[status]
+    lost = "it has lost its record of the held-out rows. Restore the site's state folder"
+    if site.data_changes:
+        return lost
+    if has_data_changed(site, handshake):
+        return f"{lost}, or the data that the run began with"
+    if status == UNPROVEN:
+        return f"{lost}, or confirm there that the data are unchanged, as the site's log describes"
+    return ""

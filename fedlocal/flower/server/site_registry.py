@@ -10,9 +10,9 @@ from uuid import uuid4
 from flwr.app import ConfigRecord, RecordDict
 from flwr.serverapp import Grid
 
-from fedlocal.flower.code_digest import digest_code
-from fedlocal.flower.event_log import append_event
-from fedlocal.flower.handshake import (
+from fedlocal.flower.host.event_log import append_event
+from fedlocal.flower.protocol.code_digest import digest_code
+from fedlocal.flower.protocol.handshake import (
     CODE_MISMATCH_WARNING,
     HandshakeFailure,
     HandshakeReply,
@@ -21,20 +21,10 @@ from fedlocal.flower.handshake import (
     encode_handshake,
     read_code_digest,
 )
-from fedlocal.flower.records import RunSpec
-from fedlocal.flower.refusals import is_unreadable_data_refusal
-from fedlocal.flower.run_comparison import PARTS
-from fedlocal.flower.server.excluded_nodes import (
-    ExcludedNode,
-    describe_handshake_refusals,
-    format_node_label,
-    match_excluded_nodes_to_sites,
-)
-from fedlocal.flower.server.objections import find_rejection_reason, sort_by_schema_agreement
-from fedlocal.flower.server.open_handshakes import PendingHandshakes
-from fedlocal.flower.server.site_faults import SiteFaultPolicy
-from fedlocal.flower.server.step_record import StepRecord
-from fedlocal.flower.sites import (
+from fedlocal.flower.protocol.records import RunSpec
+from fedlocal.flower.protocol.refusals import is_unreadable_data_refusal
+from fedlocal.flower.protocol.run_comparison import PARTS
+from fedlocal.flower.protocol.sites import (
     LOST_SITES_RECORD,
     RESUMABLE,
     PayloadCount,
@@ -44,7 +34,18 @@ from fedlocal.flower.sites import (
     format_site_names,
     save_sites,
 )
-from fedlocal.flower.transport import Machine, NodesMissing, exchange_messages
+from fedlocal.flower.protocol.transport import Machine, NodesMissing, exchange_messages
+from fedlocal.flower.server.objections import (
+    ExcludedNode,
+    PendingHandshakes,
+    SiteFaultPolicy,
+    describe_handshake_refusals,
+    find_rejection_reason,
+    format_node_label,
+    match_excluded_nodes_to_sites,
+    sort_by_schema_agreement,
+)
+from fedlocal.flower.server.site_noise import StepRecord
 from fedlocal.utils.files.folder_lock import is_folder_locked
 from fedlocal.utils.files.run_layout import STOP, SUMMARY
 from fedlocal.utils.run_warnings import get_logger

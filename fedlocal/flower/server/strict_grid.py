@@ -11,8 +11,13 @@ from typing import Any, NamedTuple
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from fedlocal.flower.refusals import HOOK_FAILED, REQUEST_FAILED, RUN_MISMATCH, decode_refusal
-from fedlocal.flower.transport import NodesMissing, read_last_error_line
+from fedlocal.flower.protocol.refusals import (
+    HOOK_FAILED,
+    REQUEST_FAILED,
+    RUN_MISMATCH,
+    decode_refusal,
+)
+from fedlocal.flower.protocol.transport import NodesMissing, read_last_error_line
 
 
 class _OpenRequest(NamedTuple):

@@ -7,13 +7,13 @@ from flwr.app import Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 # Before `ProcessState` takes the snapshot that tells the libraries from the user's modules.
-import fedlocal.flower.client.handlers  # noqa: F401
-from fedlocal.config.errors import describe_user_code_error
-from fedlocal.flower.client.node_build import clear_node_caches
+import fedlocal.flower.node.handlers  # noqa: F401
 from fedlocal.flower.client_app import app as job_app
-from fedlocal.flower.shared.job_folder import RELEASE_ACTION, JobFolder
+from fedlocal.flower.engine.shared import RELEASE_ACTION, JobFolder
+from fedlocal.flower.host.wire_numbers import ErrorCode
+from fedlocal.flower.node.build import clear_node_caches
 from fedlocal.flower.shared.process_state import ProcessState
-from fedlocal.flower.wire_numbers import ErrorCode
+from fedlocal.settings.errors import describe_user_code_error
 
 # Seconds between two checks for the other actors.
 _POLL_SECONDS = 0.01

@@ -7,12 +7,12 @@ from typing import Any, cast
 from flwr.app import Context, Message, RecordDict
 from flwr.serverapp import Grid, ServerApp
 
-from fedlocal.config.errors import ConfigError
-from fedlocal.flower.app_bundle import announce_pause, print_to_launcher
-from fedlocal.flower.polling import choose_poll_interval
+from fedlocal.flower.engine.shared import RELEASE_ACTION, JobFolder
+from fedlocal.flower.host.app_bundle import announce_pause, print_to_launcher
+from fedlocal.flower.host.polling import choose_poll_interval
 from fedlocal.flower.server_app import app as job_app
-from fedlocal.flower.shared.job_folder import RELEASE_ACTION, JobFolder
 from fedlocal.flower.shared.process_state import ProcessState
+from fedlocal.settings.errors import ConfigError
 
 # Shortest pause in seconds between two polls for a job or for replies.
 _POLL_SECONDS = 0.01

@@ -60,7 +60,7 @@ def _create_app(options: argparse.Namespace) -> None:
 
 def _run_app(options: argparse.Namespace) -> None:
     """Run the Flower app in `options.folder` in this process, with the `--set` overrides."""
-    from fedlocal.flower.inprocess import run_in_process
+    from fedlocal.flower.user_app.inprocess import run_in_process
 
     settings = read_app_settings(options.folder)
     overrides = dict(one.partition("=")[::2] for one in options.set)

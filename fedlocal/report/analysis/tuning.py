@@ -6,13 +6,14 @@ from pathlib import Path
 from statistics import fmean
 
 from fedlocal.report.analysis.comparable import HIDDEN_METRICS
-from fedlocal.report.analysis.goals import (
+from fedlocal.report.analysis.results import (
     Target,
+    explain_unknown_direction,
     find_common_target,
+    get_metric_direction,
     has_ended_far_from_budget,
     has_stopped_at_target,
 )
-from fedlocal.report.analysis.results import explain_unknown_direction, get_metric_direction
 from fedlocal.report.analysis.series import get_last_value, list_final_values
 from fedlocal.report.choices import Choice, Criterion, Trial, load_tuning_record
 from fedlocal.report.runs import FinishedRun, list_logged_values

@@ -10,7 +10,7 @@ from fedlocal.report.analysis.results import get_metric_direction
 from fedlocal.report.analysis.series import get_final_metric
 from fedlocal.report.figures.drawing import save_png, wrap_label
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
-from fedlocal.report.selection.conditions import find_per_method_keys
+from fedlocal.report.selection.columns import find_per_method_keys
 from fedlocal.report.selection.groups import Caveat, Group, list_runs, list_settings
 from fedlocal.report.settings import (
     STRATEGY,

@@ -15,14 +15,13 @@ from fedlocal.report.analysis.comparable import (
     is_hidden_metric,
     is_main_error,
 )
-from fedlocal.report.analysis.goals import has_missed_goal
 from fedlocal.report.analysis.predictions import (
     CLIENT,
     compute_classifier_curve,
     list_prediction_metrics,
     split_groups_by_test_client,
 )
-from fedlocal.report.analysis.results import Measure, Results
+from fedlocal.report.analysis.results import Measure, Results, has_missed_goal
 from fedlocal.report.analysis.series import (
     ALL_AXES,
     AXES,
@@ -50,7 +49,7 @@ from fedlocal.report.figures.styles import (
     assign_line_styles,
 )
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
-from fedlocal.report.selection.conditions import find_per_method_keys
+from fedlocal.report.selection.columns import find_per_method_keys
 from fedlocal.report.selection.groups import Group, list_runs, list_settings
 from fedlocal.report.settings import (
     Settings,

@@ -5,13 +5,12 @@ from itertools import count
 from types import MappingProxyType
 from typing import NamedTuple
 
-from fedlocal.config.known_keys import is_builtin_target
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.runs import FinishedRun
-from fedlocal.report.selection.columns import list_stated_keys
-from fedlocal.report.selection.conditions import (
+from fedlocal.report.selection.columns import (
     ComparisonKeys,
     is_data_partition_key,
+    list_stated_keys,
     split_comparison_keys,
 )
 from fedlocal.report.settings import (
@@ -21,6 +20,7 @@ from fedlocal.report.settings import (
     get_row_values,
     group_rows,
 )
+from fedlocal.settings.known_keys import is_builtin_target
 
 # These colors remain distinguishable under the common color vision deficiencies.
 # Petroff. Accessible Color Sequences for Data Visualization. 2021. https://arxiv.org/abs/2107.02681

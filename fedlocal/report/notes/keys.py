@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.analysis.series import is_evaluation_metric
 from fedlocal.report.names import DisplayNames
 from fedlocal.report.notes.protocols import format_values_with_methods
@@ -20,6 +19,7 @@ from fedlocal.report.settings import (
     group_rows,
     is_determined,
 )
+from fedlocal.settings.per_strategy import PER_STRATEGY
 
 # Keys and groups that name, time, evaluate or execute a run, and are not meant to change weights.
 _NON_TRAINING_KEYS = (

@@ -9,7 +9,7 @@ import numpy as np
 from fedlocal.migrations import upgrade
 from fedlocal.report.names import DisplayNames, read_strategy_display_names
 from fedlocal.report.runs import FinishedRun, list_logged_values, read_cost_budget
-from fedlocal.report.selection.conditions import (
+from fedlocal.report.selection.columns import (
     ComparisonKeys,
     is_always_condition_key,
     is_schedule_key,

@@ -9,19 +9,19 @@ from contextlib import suppress
 
 import yaml
 
-from fedlocal.config.clock_units import PARSERS, convert_clock_value
-from fedlocal.config.key_roles import (
+from fedlocal.report.runs import FinishedRun, add_to_summary
+from fedlocal.report.selection.groups import Group
+from fedlocal.report.settings import NAME, STRATEGY, format_setting_value, get_root_key, group_rows
+from fedlocal.settings.clock_units import PARSERS, convert_clock_value
+from fedlocal.settings.key_roles import (
     ALGORITHM_KEYS,
     BASELINES,
     LENGTH_KEYS,
     MATCHED_JOBS,
     SCHEDULE_KEYS,
 )
-from fedlocal.config.overrides import is_under_any_key
-from fedlocal.config.per_strategy import PER_STRATEGY
-from fedlocal.report.runs import FinishedRun, add_to_summary
-from fedlocal.report.selection.groups import Group
-from fedlocal.report.settings import NAME, STRATEGY, format_setting_value, get_root_key, group_rows
+from fedlocal.settings.overrides import is_under_any_key
+from fedlocal.settings.per_strategy import PER_STRATEGY
 from fedlocal.utils.checks import did_you_mean
 
 _DERIVED_KEYS = (*LENGTH_KEYS, *SCHEDULE_KEYS, MATCHED_JOBS)

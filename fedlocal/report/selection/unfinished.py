@@ -6,7 +6,6 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
-from fedlocal.config.errors import ConfigError
 from fedlocal.migrations import read_stored
 from fedlocal.migrations.results import list_unfinished_rules
 from fedlocal.report.runs import (
@@ -24,6 +23,7 @@ from fedlocal.report.runs import (
 )
 from fedlocal.report.settings import UNFINISHED
 from fedlocal.runs.record.record import load_record
+from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.files.reading import read_text, wrap_parse_errors
 from fedlocal.utils.files.run_layout import METRICS_CSV, ORIGIN, SITES, SUMMARY
 from fedlocal.utils.flat_config import flatten
@@ -115,7 +115,7 @@ def _read_hydra_group_choices(
     }
     if not recorded and (folder / SITES).exists():
         # It imports torch, which other reports do not need.
-        from fedlocal.config.compose import compose
+        from fedlocal.settings.compose import compose
 
         # A deployment has no such file. Its app's own options may not be here.
         with suppress(ConfigError), suppress_warnings():

@@ -9,7 +9,7 @@ from fedlocal.report.analysis.results import Measure, Results, get_metric_direct
 from fedlocal.report.analysis.series import Row
 from fedlocal.report.names import DisplayNames
 from fedlocal.report.notes.keys import note_repeated_groups
-from fedlocal.report.selection.conditions import ComparisonKeys
+from fedlocal.report.selection.columns import ComparisonKeys
 from fedlocal.report.selection.groups import Caveat, Group, list_settings
 from fedlocal.report.settings import Settings, count_combinations
 from fedlocal.report.tabular.columns import (

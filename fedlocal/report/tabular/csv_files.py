@@ -10,7 +10,7 @@ import numpy as np
 
 from fedlocal.report.analysis.clocks import compute_download_seconds
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
-from fedlocal.report.analysis.goals import TARGET_COSTS, Target
+from fedlocal.report.analysis.results import TARGET_COSTS, Target
 from fedlocal.report.analysis.series import (
     AXES,
     BYTE_COSTS,

@@ -6,7 +6,6 @@ from math import inf, isnan
 from typing import NamedTuple
 
 from fedlocal.report.analysis.clocks import describe_downloads
-from fedlocal.report.analysis.goals import TARGET_COSTS, has_stopped_at_target
 from fedlocal.report.analysis.predictions import (
     CLIENT,
     SCORES,
@@ -14,7 +13,14 @@ from fedlocal.report.analysis.predictions import (
     list_prediction_metrics,
     split_groups_by_test_client,
 )
-from fedlocal.report.analysis.results import Measure, Results, get_metric_direction, summarize_cost
+from fedlocal.report.analysis.results import (
+    TARGET_COSTS,
+    Measure,
+    Results,
+    get_metric_direction,
+    has_stopped_at_target,
+    summarize_cost,
+)
 from fedlocal.report.analysis.series import (
     Row,
     describe_seeds_and_folds,
@@ -24,7 +30,7 @@ from fedlocal.report.analysis.series import (
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.notes.keys import note_implied_keys, note_repeated_groups
 from fedlocal.report.report import Report
-from fedlocal.report.selection.conditions import (
+from fedlocal.report.selection.columns import (
     ComparisonKeys,
     list_varied_keys_without_name,
     split_comparison_keys,

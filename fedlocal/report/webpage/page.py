@@ -8,10 +8,8 @@ from math import isnan
 from pathlib import Path
 from typing import Any
 
-from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
-from fedlocal.report.analysis.goals import TARGET_COSTS, choose_target_accuracy
-from fedlocal.report.analysis.results import Measure
+from fedlocal.report.analysis.results import TARGET_COSTS, Measure, choose_target_accuracy
 from fedlocal.report.analysis.series import AXES, COSTS, list_logged_metrics
 from fedlocal.report.figures.drawing import WIDE_INCHES, draw_plot
 from fedlocal.report.figures.heat_maps import (
@@ -33,9 +31,15 @@ from fedlocal.report.tabular.chosen_values import build_chosen_table
 from fedlocal.report.tabular.published import build_published_table
 from fedlocal.report.tabular.results import build_cost_table, build_group_table, build_run_table
 from fedlocal.report.tabular.table import Cell, Table, to_html
-from fedlocal.report.webpage.charts import Chart, charts_to_json, describe_line, render_chart
-from fedlocal.report.webpage.graphs import build_graph_charts
-from fedlocal.report.webpage.partitions import build_partition_charts
+from fedlocal.report.webpage.charts import (
+    Chart,
+    build_graph_charts,
+    build_partition_charts,
+    charts_to_json,
+    describe_line,
+    render_chart,
+)
+from fedlocal.settings.per_strategy import PER_STRATEGY
 from fedlocal.utils.text import escape_html
 
 TEMPLATE_FOLDER = Path(__file__).with_name("page")

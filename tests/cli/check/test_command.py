@@ -107,7 +107,7 @@ def test_flowers_nodes_must_train_on_the_device(here, gpu, engine_in_process, mo
     write_synthetic_data_files(here)
     outcome = compare_with_cpu(FLOWER, torch.device("gpu:0"))
     assert outcome.status == "passed" and engine_in_process[0].gpus == 0.5, outcome.detail
-    monkeypatch.setattr("fedlocal.flower.client.handlers.describe_device", lambda device: "cpu")
+    monkeypatch.setattr("fedlocal.flower.node.handlers.describe_device", lambda device: "cpu")
     assert compare_with_cpu(FLOWER, torch.device("gpu:0")).detail.endswith(
         "the nodes trained on cpu, cpu"
     )
@@ -203,7 +203,7 @@ def test_a_refusal_is_a_failure_and_a_missing_extra_a_skip(check, monkeypatch):
     monkeypatch.setattr(cases, "find_spec", lambda name: None)
     code, text = check("cpu", DeviceTestCase("lr=-1"), CASES["privacy=client"])
     assert code == 1 and "0 passed, 1 failed, 1 skipped" in text
-    assert "| lr=-1 | failed | ConfigError at config/build.py:" in text
+    assert "| lr=-1 | failed | ConfigError at builders/run.py:" in text
     assert "| privacy=client | skipped | needs the extra fedlocal[privacy] |" in text
 
 

@@ -11,11 +11,11 @@ from torch.utils.data import DataLoader
 import fedlocal
 import partitions
 import strategies as s
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.runs.results.retimed import replay
 from fedlocal.runtime import Vmapped
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.mixing import TrimmedMean
 from fedlocal.slots.mixing.gradient_step import GradientStep, PooledGradientStep

@@ -9,12 +9,12 @@ import torch
 from safetensors.torch import load_file
 from torch.utils.data import TensorDataset
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.data.lazy.attributes import read_per_example_attribute
 from fedlocal.data.lazy.sources import Source
 from fedlocal.data.loaders.custom import as_dataset
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.run_warnings import collect_warnings
 from tests.support.flower.saved_models import are_equal, run_flower
 from tests.support.problems import tasks

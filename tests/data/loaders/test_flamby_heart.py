@@ -5,10 +5,10 @@ import pandas as pd
 import pytest
 from sklearn.model_selection import train_test_split
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.privacy_leaks import find_preprocessing_privacy_costs
+from fedlocal.builders.privacy_leaks import find_preprocessing_privacy_costs
+from fedlocal.builders.run import build
 from fedlocal.data import flamby_heart
+from fedlocal.settings.compose import compose
 from tests.support.real_data import find_real_data
 
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")

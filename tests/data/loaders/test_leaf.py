@@ -7,9 +7,9 @@ import pytest
 import torch
 from PIL import Image
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.data import leaf
+from fedlocal.settings.compose import compose
 
 INK = np.random.default_rng(0).random((6, 784)).round(4).tolist()
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from fedlocal.config.compose import compose
-from fedlocal.config.data import build_dataset
+from fedlocal.builders.data import build_dataset
 from fedlocal.data import libsvm
+from fedlocal.settings.compose import compose
 
 
 @pytest.fixture

@@ -9,15 +9,15 @@ import pandas as pd
 import pytest
 
 import fedlocal
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.data import read_table
 from fedlocal.data.tables.identifiers import find_grouping
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
-from fedlocal.flower.client.node_build import clear_node_caches
+from fedlocal.flower.node.build import clear_node_caches
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.runs.results.predictions_file import load_predictions
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from strategies import fedavg
 from tests.support.data.descriptions import describe_table
 from tests.support.flower.lab import Lab

@@ -6,14 +6,14 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.data import csv, heart_disease, leaf, read_table, text, text_csv
 from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.tables.public import read_public_column_metadata
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
+from fedlocal.settings.compose import compose
 from tests.support.data.frames import read_frame
 
 KNOWN = {

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from fedlocal import accept
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.data import csv
+from fedlocal.settings.compose import compose
 
 pytestmark = pytest.mark.extended
 

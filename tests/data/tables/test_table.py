@@ -8,13 +8,13 @@ import pytest
 from sklearn.datasets import load_breast_cancer
 from sklearn.linear_model import LogisticRegression
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.data import csv, read_table
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 
 
 @pytest.fixture

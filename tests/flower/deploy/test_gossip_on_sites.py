@@ -4,9 +4,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import build_run_metadata, compose
+from fedlocal.builders.run import build
 from fedlocal.jobs.run import run_job
+from fedlocal.settings.compose import build_run_metadata, compose
 from tests.support.deploy.hosts import LINK, deployed_hosts
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from fedlocal.flower.deploy.allow.app_hash import compute_app_hash
+from fedlocal.flower.deploy.allow.rules import compute_app_hash
 from fedlocal.flower.deploy.machine_settings import get_default_node_folders
 from fedlocal.flower.deploy.manager import manage_runs_in_background
 from fedlocal.flower.deploy.status import read_latest_metrics

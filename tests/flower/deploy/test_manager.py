@@ -10,10 +10,20 @@ from fedlocal.flower.deploy import command, manager, run_commands
 from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.control_api import FlowerRun
 from fedlocal.flower.deploy.manager import EXCEPTION_PREFIX, MAX_STARTS, RunManager
-from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions, locate_submission
-from fedlocal.flower.deploy.submitted_app import store_app
-from fedlocal.flower.event_log import append_event
-from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED, Site, SiteActivity, save_sites
+from fedlocal.flower.deploy.submissions import (
+    SUBMITTED,
+    load_submissions,
+    locate_submission,
+    store_app,
+)
+from fedlocal.flower.host.event_log import append_event
+from fedlocal.flower.protocol.sites import (
+    RESUMABLE,
+    SUPERLINK_FAILED,
+    Site,
+    SiteActivity,
+    save_sites,
+)
 from fedlocal.migrations import FORMAT
 from fedlocal.utils.files.folder_lock import lock_folder
 from fedlocal.utils.files.run_layout import STOP

@@ -19,8 +19,8 @@ from fedlocal.flower.deploy.submissions import (
     locate_submission,
     save_submission,
 )
-from fedlocal.flower.roster import load_roster
-from fedlocal.flower.sites import Site, save_sites
+from fedlocal.flower.protocol.roster import load_roster
+from fedlocal.flower.protocol.sites import Site, save_sites
 from fedlocal.utils.files.folder_lock import lock_folder
 from tests.support.deploy.commands import called
 from tests.support.deploy.rules import ANY_APP, set_rules

@@ -6,10 +6,10 @@ from contextlib import ExitStack
 import pytest
 
 from fedlocal.flower.deploy import processes, superlink_and_supernode
-from fedlocal.flower.deploy.allow.app_hash import build_bundle, compute_app_hash
+from fedlocal.flower.deploy.allow.rules import build_bundle, compute_app_hash
 from fedlocal.flower.deploy.folders import create_deployment
 from fedlocal.flower.deploy.machine_settings import load_node_settings
-from fedlocal.flower.isolation import find_free_port
+from fedlocal.flower.host.isolation import find_free_port
 from tests.support.deploy.rules import ANY_APP, set_rules
 from tests.support.paths import ROOT
 

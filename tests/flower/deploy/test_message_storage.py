@@ -11,7 +11,7 @@ from flwr.supercore.object_store.sql_object_store import SqlObjectStore
 from flwr.superlink.federation import NoOpFederationManager
 
 from fedlocal.flower.deploy.message_storage import patch_message_storage
-from fedlocal.flower.flower_internals import set_id_from_content, use_server_identity
+from fedlocal.flower.host.flower_internals import set_id_from_content, use_server_identity
 
 TARGET = "store_message_and_object_tree"
 

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from fedlocal.flower.app_bundle import write_app
-from fedlocal.flower.engine import Engine, run_app
+from fedlocal.flower.engine.engine import Engine, run_app
+from fedlocal.flower.host.app_bundle import write_app
 from fedlocal.flower.user_app.app_command import main
 from tests.support.deploy.loopback import LocalDeployment
 

@@ -12,11 +12,9 @@ from flwr.app import Message
 
 import fedlocal
 from fedlocal.api.scoring_trial import ScoringDryRun
-from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy import command, doctor
-from fedlocal.flower.deploy.allow.app_hash import build_bundle
-from fedlocal.flower.deploy.allow.bundle import Bundle
-from fedlocal.flower.deploy.allow.rules import load_site_allowlist
+from fedlocal.flower.deploy.allow.admission import Bundle
+from fedlocal.flower.deploy.allow.rules import build_bundle, load_site_allowlist
 from fedlocal.flower.limits.budget import (
     charge_privacy_budget,
     choose_renyi_order,
@@ -24,12 +22,13 @@ from fedlocal.flower.limits.budget import (
     read_remaining_budget,
 )
 from fedlocal.flower.limits.settings import Limits
-from fedlocal.flower.node import Node
-from fedlocal.flower.records import compute_checksum
-from fedlocal.flower.refusals import STALE_MODEL, BudgetSpent, Declined, encode_refusal
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.node.node import Node
+from fedlocal.flower.protocol.records import compute_checksum
+from fedlocal.flower.protocol.refusals import STALE_MODEL, BudgetSpent, Declined, encode_refusal
+from fedlocal.flower.protocol.transport import NodesMissing
 from fedlocal.objective import Objective
 from fedlocal.runs.results.model_privacy import read_dp_guarantee
+from fedlocal.settings.errors import ConfigError
 from tests.support.flower.ruled_lab import PRIVATE, PUBLIC, compute_filter_epsilon, write_budget
 from tests.support.flower.traffic import SECURE, site_of
 from tests.support.paths import ROOT

@@ -5,17 +5,17 @@ from dataclasses import replace
 
 import pytest
 
-from fedlocal.config.errors import ConfigError
-from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.limits.budget import (
     charge_privacy_budget,
     describe_spent_privacy_budget,
     read_remaining_budget,
 )
 from fedlocal.flower.limits.settings import Limits
-from fedlocal.flower.node import Node
-from fedlocal.flower.server import step_record
+from fedlocal.flower.node.build import clear_node_caches
+from fedlocal.flower.node.node import Node
+from fedlocal.flower.server import site_noise
 from fedlocal.objective.steps.private_gradients import SiteGradients
+from fedlocal.settings.errors import ConfigError
 from tests.support.flower.ruled_lab import compute_filter_epsilon, write_budget
 from tests.support.flower.traffic import SECURE
 
@@ -69,7 +69,7 @@ def test_the_run_and_a_repeated_round_fit_at_one_noise(lab, monkeypatch, call, m
 def test_a_run_that_began_with_calibrated_noise_keeps_it(lab, monkeypatch):
     lab.use_only("west")
     with monkeypatch.context() as before:
-        before.setattr(step_record, "fit_noise_to_budgets", lambda *_: {})
+        before.setattr(site_noise, "fit_noise_to_budgets", lambda *_: {})
         interrupt(lab, monkeypatch, f"{RUN} H=1 rounds=9", 2)
     (noise,) = read_charged_noises(lab, "west")
     lab.run(f"{RUN} H=1 rounds=9")

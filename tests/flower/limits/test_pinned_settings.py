@@ -5,12 +5,11 @@ from functools import partial
 
 import pytest
 
-from fedlocal.config.errors import ConfigError
-from fedlocal.flower.deploy.allow.app_hash import build_bundle
-from fedlocal.flower.deploy.allow.bundle import Bundle
-from fedlocal.flower.deploy.allow.rules import load_site_allowlist
-from fedlocal.flower.records import compute_checksum
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.deploy.allow.admission import Bundle
+from fedlocal.flower.deploy.allow.rules import build_bundle, load_site_allowlist
+from fedlocal.flower.protocol.records import compute_checksum
+from fedlocal.flower.protocol.transport import NodesMissing
+from fedlocal.settings.errors import ConfigError
 from tests.support.flower.ruled_lab import PRIVATE, write_budget
 from tests.support.flower.traffic import SECURE, site_of
 

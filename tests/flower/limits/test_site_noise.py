@@ -10,13 +10,13 @@ import pytest
 from PIL import Image
 from scipy import stats
 
-from fedlocal.config.errors import ConfigError
-from fedlocal.flower.node import Node
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.node.node import Node
+from fedlocal.flower.protocol.transport import NodesMissing
 from fedlocal.objective.randomness import random_ops
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.runs.results.model_privacy import read_dp_guarantee
+from fedlocal.settings.errors import ConfigError
 from tests.support.flower.lab import NAMES, ROWS
 from tests.support.flower.ruled_lab import PRIVATE, write_budget
 from tests.support.flower.traffic import SECURE, site_of

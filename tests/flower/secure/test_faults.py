@@ -8,11 +8,11 @@ from math import nan
 import pytest
 from flwr.app import RecordDict
 
-from fedlocal.config.errors import ConfigError
-from fedlocal.flower.client.node_build import clear_node_caches
-from fedlocal.flower.node import Node
+from fedlocal.flower.node.build import clear_node_caches
+from fedlocal.flower.node.node import Node
+from fedlocal.flower.protocol.transport import NodesMissing
 from fedlocal.flower.secure.masks import Masker
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.settings.errors import ConfigError
 from fedlocal.vectors.trees import tree_map
 from tests.support.flower.traffic import masked_payloads, payload, run, site_of, step_of
 

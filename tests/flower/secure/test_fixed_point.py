@@ -5,7 +5,7 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
-from fedlocal.flower.secure import fixed_point as fixed
+from fedlocal.flower.secure import masks as fixed
 
 pytestmark = pytest.mark.parametrize("words", [1, 2])
 

@@ -8,14 +8,14 @@ import pandas as pd
 import pytest
 import torch
 
-from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.membership import install_trusted_roster, revoke_sites
 from fedlocal.flower.deploy.run_sites import describe_roster_needed_to_resume, list_run_sites
 from fedlocal.flower.deploy.submissions import Submission
-from fedlocal.flower.server import masked_rounds, server_run
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.protocol.transport import NodesMissing
+from fedlocal.flower.server import masked_population, server_run
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
+from fedlocal.settings.errors import ConfigError
 from tests.support.flower.lab import ROWS, Lab
 from tests.support.flower.maskable_methods import FIRST, NEEDS, OTHERS
 from tests.support.flower.traffic import SECURE
@@ -139,7 +139,7 @@ def test_a_node_refuses_a_round_that_it_has_answered(lab, monkeypatch, has_recor
     pin(lab)
     for name in () if has_record else lab.names:
         shutil.rmtree(lab.home / name / "masked-sums")
-    monkeypatch.setattr(masked_rounds, "read_lost_sites", lambda state: (0,))
+    monkeypatch.setattr(masked_population, "read_lost_sites", lambda state: (0,))
     with pytest.raises(ConfigError, match="already answered round 3 in a sum over other sites"):
         lab.run(RUN)
     assert all("refused" in one.content for one in lab.messages[-6:] if "pact" not in one.content)

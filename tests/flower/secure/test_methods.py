@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.flower import FedLocal
 from fedlocal.flower.secure.maskable import check_supports_secure_aggregation
 from fedlocal.report.runs import read_rows
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from tests.support.flower.lab import ADAPTED
 from tests.support.flower.maskable_methods import (
     FIRST,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.protocol.transport import NodesMissing
 
 pytestmark = pytest.mark.extended
 

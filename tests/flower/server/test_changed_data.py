@@ -4,10 +4,10 @@ import pickle
 
 import pytest
 
-from fedlocal.config.errors import ConfigError
-from fedlocal.flower.node_file import load_records
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.node.store import load_records
+from fedlocal.flower.protocol.transport import NodesMissing
 from fedlocal.report.runs import read_rows
+from fedlocal.settings.errors import ConfigError
 from tests.support.flower.lab import NAMES, write_table
 
 pytestmark = pytest.mark.extended

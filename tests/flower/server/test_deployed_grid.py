@@ -14,8 +14,9 @@ from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, 
 from flwr.supercore.run import Run
 from flwr.superlink.grid import HttpGrid
 
-from fedlocal.flower import server_app, transport
-from fedlocal.flower.flower_internals import set_id_from_content, use_server_identity
+from fedlocal.flower import server_app
+from fedlocal.flower.host.flower_internals import set_id_from_content, use_server_identity
+from fedlocal.flower.protocol import transport
 from fedlocal.flower.server import deployed_grid
 
 CONTENTS = {

@@ -8,11 +8,11 @@ from rich.filesize import decimal
 
 import fedlocal
 from fedlocal.flower.client_app import app as client_app
-from fedlocal.flower.inline_payloads import bytes_to_array, inline_payloads
-from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.protocol.plain_records import bytes_to_array, inline_payloads
+from fedlocal.flower.protocol.sites import PayloadCount, load_payload_byte_counts
+from fedlocal.flower.protocol.transport import NodesMissing, count_payload_bytes
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.sites import PayloadCount, load_payload_byte_counts
-from fedlocal.flower.transport import NodesMissing, count_payload_bytes
+from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.utils.files.checksums import verify_checksum
 from fedlocal.utils.files.reading import FileRefused
 from fedlocal.utils.files.run_layout import STOP

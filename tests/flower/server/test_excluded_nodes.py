@@ -6,18 +6,18 @@ from types import SimpleNamespace
 import pytest
 from flwr.app import RecordDict
 
-from fedlocal.flower.client import node_build
-from fedlocal.flower.handshake import encode_handshake_reply
-from fedlocal.flower.records import RunSpec
-from fedlocal.flower.refusals import (
+from fedlocal.flower.node import build as node_build
+from fedlocal.flower.protocol.handshake import encode_handshake_reply
+from fedlocal.flower.protocol.records import RunSpec
+from fedlocal.flower.protocol.refusals import (
     REQUEST_FAILED,
     RUN_MISMATCH,
     add_site_name_and_version,
     encode_refusal,
 )
+from fedlocal.flower.protocol.sites import Stopped, load_sites
+from fedlocal.flower.protocol.transport import Machine, NodesMissing
 from fedlocal.flower.server import site_registry
-from fedlocal.flower.sites import Stopped, load_sites
-from fedlocal.flower.transport import Machine, NodesMissing
 from fedlocal.utils.files.run_layout import STOP
 
 METHOD = "strategy=tests.support.flower.own_methods.Stateful"

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.flower.server import large_uploads, quorum, round_requests
+from fedlocal.flower.server import quorum, remote_population, round_requests
 from fedlocal.rounds import synchronous
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.simulation import init_run_state
@@ -90,7 +90,7 @@ def test_a_full_disk_changes_nothing(tmp_path, monkeypatch):
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(large_uploads, "concatenate_on_disk", fail)
+    monkeypatch.setattr(remote_population, "concatenate_on_disk", fail)
     sim = simulation(STATEFUL, rounds=2)
     assert_same(run_in_folder(Rig(sim, 3), tmp_path), in_process(sim))
 

@@ -9,10 +9,10 @@ import torch
 from safetensors.torch import load_file
 
 import fedlocal
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.runs.results.model_privacy import UNPROTECTED, read_dp_guarantee
+from fedlocal.settings.compose import compose
 from fedlocal.utils.files.run_layout import STOP
 from tests.support.data.chats import TURNS, chat, save_tokenizer, write
 from tests.support.flower.lab import NAMES

@@ -8,12 +8,12 @@ import torch
 from rich.filesize import decimal
 from safetensors.torch import load_file
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.flower.transport import count_payload_bytes
+from fedlocal.builders.run import build
+from fedlocal.flower.protocol.transport import count_payload_bytes
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
+from fedlocal.settings.compose import compose
 from fedlocal.utils.files.run_layout import STOP
 from tests.support.flower.lab import NAMES, Lab
 from tests.support.flower.traffic import SECURE

@@ -6,13 +6,18 @@ import json
 import pandas as pd
 import pytest
 
-from fedlocal.config.errors import ConfigError
-from fedlocal.flower.client import handlers, slot_responder
-from fedlocal.flower.refusals import RUN_MISMATCH, add_site_name_and_version, encode_refusal
-from fedlocal.flower.sites import SUPERLINK_FAILED
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.node import handlers
+from fedlocal.flower.node import handlers as slot_responder
+from fedlocal.flower.protocol.refusals import (
+    RUN_MISMATCH,
+    add_site_name_and_version,
+    encode_refusal,
+)
+from fedlocal.flower.protocol.sites import SUPERLINK_FAILED
+from fedlocal.flower.protocol.transport import NodesMissing
 from fedlocal.report.selection.unfinished import read_all_runs
 from fedlocal.rounds.ledger import load_ledger
+from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.source_code import __version__
 from tests.support.flower.lab import NAMES
 

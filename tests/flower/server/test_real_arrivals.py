@@ -6,22 +6,23 @@ import threading
 
 import pytest
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
-from fedlocal.flower import transport
-from fedlocal.flower.client import handlers, slot_responder
-from fedlocal.flower.inprocess import InProcessGrid
+from fedlocal.builders.run import build
 from fedlocal.flower.limits.required_settings import check_config_meets_site_rules
 from fedlocal.flower.limits.settings import Limits
-from fedlocal.flower.refusals import Declined
-from fedlocal.flower.server.asynchrony.event_file import EventFile
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.node import handlers
+from fedlocal.flower.node import handlers as slot_responder
+from fedlocal.flower.protocol import transport
+from fedlocal.flower.protocol.refusals import Declined
+from fedlocal.flower.protocol.transport import NodesMissing
+from fedlocal.flower.server.asynchrony.dispatcher import EventFile
+from fedlocal.flower.user_app.inprocess import InProcessGrid
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks import checkpoints
 from fedlocal.runs.results.run_result import build_global_or_mean_model
 from fedlocal.runs.trainers import run_to_completion
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from tests.support.flower.delays import (
     Killed,
     delay_replies,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedlocal.flower.runtime import _print_log_line_if_relevant
+from fedlocal.flower.engine.runtime import _print_log_line_if_relevant
 from fedlocal.report.analysis.clocks import has_measured_seconds
 from fedlocal.report.figures import plots
 from fedlocal.report.figures.plots import build_metric_plot

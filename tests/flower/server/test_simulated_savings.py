@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.flower.server.simulated_savings import describe_simulation_only_savings
+from fedlocal.builders.run import build
+from fedlocal.flower.server.run_start import describe_simulation_only_savings
+from fedlocal.settings.compose import compose
 
 pytestmark = pytest.mark.extended
 

@@ -5,9 +5,9 @@ import json
 
 import pytest
 
-from fedlocal.config.errors import ConfigError
+from fedlocal.flower.protocol.sites import SiteActivity, load_site_activity
 from fedlocal.flower.server import site_registry
-from fedlocal.flower.sites import SiteActivity, load_site_activity
+from fedlocal.settings.errors import ConfigError
 from tests.support.flower.delays import Killed, delay_replies, kill_at_update
 
 pytestmark = pytest.mark.extended

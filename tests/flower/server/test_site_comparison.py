@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.protocol.transport import NodesMissing
 from tests.support.flower.site_examples import frame
 from tests.support.flower.site_files import write_function, write_images
 

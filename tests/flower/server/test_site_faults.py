@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
-from fedlocal.flower.client.node_build import clear_node_caches
-from fedlocal.flower.node import Node
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.node.build import clear_node_caches
+from fedlocal.flower.node.node import Node
+from fedlocal.flower.protocol.transport import NodesMissing
+from fedlocal.settings.errors import ConfigError
 from tests.support.flower.lab import NAMES
 
 pytestmark = pytest.mark.extended

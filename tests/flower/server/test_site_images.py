@@ -8,7 +8,7 @@ import torch
 from fedlocal.data import imagefolder, on_nodes
 from fedlocal.flower.deploy import checks
 from fedlocal.flower.deploy.allow.rules import NotAllowed
-from fedlocal.flower.transport import NodesMissing
+from fedlocal.flower.protocol.transport import NodesMissing
 from tests.support.deploy.overrides import check
 from tests.support.flower.ruled_lab import RuledLab
 from tests.support.flower.site_files import (

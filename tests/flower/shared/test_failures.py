@@ -9,10 +9,10 @@ from flwr.app import Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedlocal.flower.client_app import app as client_app
-from fedlocal.flower.inprocess import InProcessGrid, run_in_process
-from fedlocal.flower.node import Node
+from fedlocal.flower.node.node import Node
+from fedlocal.flower.protocol.transport import NodesMissing, read_last_error_line
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.transport import NodesMissing, read_last_error_line
+from fedlocal.flower.user_app.inprocess import InProcessGrid, run_in_process
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_rows, read_runs
 from fedlocal.runs.warnings_file import read_warnings

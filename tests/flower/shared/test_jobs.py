@@ -9,8 +9,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from fedlocal.flower import runtime
-from fedlocal.flower.shared.job_folder import JobFolder
+from fedlocal.flower.engine import runtime
+from fedlocal.flower.engine.shared import JobFolder
 from fedlocal.runs.warnings_file import read_warnings
 from fedlocal.utils.machine.device import MEMORY_SHARE_VARIABLE
 from tests.support.flower.forked_engine import forked_engines  # noqa: F401 - fixture
@@ -193,7 +193,7 @@ def test_an_engine_runs_only_while_jobs_need_it(cli, here, monkeypatch, override
         finally:
             events.append("end")
 
-    monkeypatch.setattr("fedlocal.flower.engine._run_app_once", record)
+    monkeypatch.setattr("fedlocal.flower.engine.engine._run_app_once", record)
     monkeypatch.setattr(runtime, "find_spec", lambda name: True)
     (here / "own.py").write_text(
         "from fedlocal.flower import FlowerEngine\n"

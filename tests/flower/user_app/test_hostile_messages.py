@@ -11,7 +11,7 @@ import pytest
 import torch
 from flwr.app import Array, Message, RecordDict
 
-from fedlocal.flower.inprocess_node import FIRST_NODE_ID
+from fedlocal.flower.user_app.inprocess import FIRST_NODE_ID
 from tests.support.choices import FUZZ
 from tests.support.flower.mutations import mutated
 from tests.support.flower.user_loop import METHODS, K, app, params

@@ -25,7 +25,7 @@ SAMPLE_WITH_GRAPHS = (
     "model.batch_norm=true",
     "precision=bf16",
 )
-SAMPLE = (*SAMPLE_WITH_GRAPHS, AUTOCAST, "model._target_=fedlocal.cli.check.models.WithLSTM")
+SAMPLE = (*SAMPLE_WITH_GRAPHS, AUTOCAST, "model._target_=fedlocal.cli.check.cases.WithLSTM")
 OTHERS = [pytest.param(name, marks=pytest.mark.slow) for name in CASES if name not in SAMPLE]
 
 write_inputs_once = cache(write_synthetic_data_files)

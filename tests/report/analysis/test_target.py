@@ -1,6 +1,6 @@
 import pytest
 
-from fedlocal.report.analysis.goals import Target, choose_target_accuracy, find_common_target
+from fedlocal.report.analysis.results import Target, choose_target_accuracy, find_common_target
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs

@@ -16,7 +16,7 @@ from fedlocal.report.analysis.uncertainty import (
 )
 from fedlocal.report.command import main as report
 from fedlocal.report.runs import Repeat
-from fedlocal.report.selection.conditions import split_comparison_keys
+from fedlocal.report.selection.columns import split_comparison_keys
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, method_folder
 

@@ -10,7 +10,7 @@ from omegaconf import OmegaConf
 
 import fedlocal
 import strategies
-from fedlocal.config.components import build_configured_strategy
+from fedlocal.builders.components import build_configured_strategy
 from fedlocal.report import write
 from fedlocal.report.command import main
 from fedlocal.report.notes.protocols import UNKNOWN, describe_training_setup

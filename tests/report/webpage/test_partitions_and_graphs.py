@@ -4,8 +4,7 @@ import numpy as np
 
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
-from fedlocal.report.webpage.graphs import build_graph_charts
-from fedlocal.report.webpage.partitions import build_partition_charts
+from fedlocal.report.webpage.charts import build_graph_charts, build_partition_charts
 from partitions import Partition
 from tests.support.report.folders import run_folder
 

@@ -11,9 +11,9 @@ from flwr.app import RecordDict
 
 import fedlocal
 import strategies
-from fedlocal.flower.node import Delivery, Node
-from fedlocal.flower.node_file import load_records
-from fedlocal.flower.node_store import RecordStore
+from fedlocal.flower.node.node import Node
+from fedlocal.flower.node.store import RecordStore, load_records
+from fedlocal.flower.protocol.records import Delivery
 from fedlocal.migrations.deployment import read_earlier_node_states
 from fedlocal.rounds.attacks import ALIE
 from fedlocal.rounds.client.client import init_client

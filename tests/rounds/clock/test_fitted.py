@@ -10,7 +10,7 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.flower.node import map_clients_to_partitions
+from fedlocal.flower.protocol.records import map_clients_to_partitions
 from fedlocal.rounds.clock.fitted import _map_clients_to_sites, count_round_load, read_workload
 from fedlocal.slots.compress import QSGD, TopK
 from tests.support.fitted_clocks import write_clock_for

@@ -4,13 +4,13 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks.progress_bar import format_round_metrics
 from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.trainers import run_to_completion
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from fedlocal.slots.mixing import Median
 
 pytestmark = pytest.mark.extended

@@ -1,10 +1,10 @@
 import numpy as np
 import pytest
 
-from fedlocal.config.build import build
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
+from fedlocal.settings.errors import ConfigError
 from tests.support.strategies_in_conf import composed
 
 pytestmark = pytest.mark.extended

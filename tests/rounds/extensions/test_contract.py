@@ -11,17 +11,17 @@ import pytest
 
 import fedlocal
 from fedlocal import Deadline, DropOut, Extension, Goal, Guard
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.flower.client_app import app as client_app
-from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
+from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.rounds.attacks import LabelFlip
 from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.extensions.base import RoundHooks, collect_round_hooks
 from fedlocal.rounds.extensions.guard import leave_out
 from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.runs.results.retimed import explain_clock_dependence
+from fedlocal.settings.compose import compose
 from strategies import async_local_sgd, local_sgd, scaffold, vrl_sgd
 from tests.support.paths import ROOT
 from tests.support.problems.ragged import ragged_clients, simulation, small_model, with_options

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import fedlocal
-from fedlocal.config.errors import ConfigError
+from fedlocal.settings.errors import ConfigError
 from strategies import fedavg
 from tests.support.flower.lab import Lab
 

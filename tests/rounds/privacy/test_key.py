@@ -20,8 +20,7 @@ from safetensors.torch import save_file
 
 import fedlocal
 from fedlocal import ClientPrivacy, ExamplePrivacy, TreePrivacy
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.migrations import upgrade
 from fedlocal.objective.randomness.random_ops import KeyedStream
 from fedlocal.rounds.privacy.base import PrivateMethod
@@ -29,6 +28,7 @@ from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import sample_cohort
 from fedlocal.runs.callbacks import StopAtSignal
 from fedlocal.runs.results.model_privacy import read_dp_guarantee
+from fedlocal.settings.compose import compose
 from fedlocal.slots.mixing import PrivateMean, WeightedMean
 from fedlocal.vectors import rng
 from strategies import fedavg

@@ -12,8 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.cohorts.cohort import build_cohort_work
@@ -31,6 +30,7 @@ from fedlocal.runs.callbacks import StopAtSignal
 from fedlocal.runs.checkpoints import private_resume
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
 from fedlocal.runs.trainers import run_to_completion
+from fedlocal.settings.compose import compose
 from fedlocal.slots.mixing import PrivateMean, private
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_RUNS
 from tests.support.released import find_stored, list_stored

@@ -12,9 +12,9 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedlocal.config.errors import ConfigError
 from fedlocal.jobs import provenance
 from fedlocal.runs.record.record import load_record
+from fedlocal.settings.errors import ConfigError
 from tests.support.flower.saved_models import run_flower
 
 pytestmark = pytest.mark.extended

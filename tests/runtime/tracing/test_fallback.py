@@ -13,10 +13,10 @@ from torch import nn
 from torch.nn import functional as F
 
 from fedlocal import simulate
-from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as client_app
-from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.node.build import clear_node_caches
 from fedlocal.flower.server_app import app as server_app
+from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.rounds.client.trace_status import get_eager_fallback_reason
 from fedlocal.runtime import Distributed, Vmapped, execution_plan, group_size, round_parts
 from fedlocal.runtime.tracing import backends, large_updates

@@ -4,11 +4,11 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.objective.checks.set_sample import choose_num_dry_run_examples
 from fedlocal.runs.local_run import run_to_result
 from fedlocal.runtime.tracing.trace import record_graph
+from fedlocal.settings.compose import compose
 
 
 def train(line):

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal.config.components import build_configured_strategy
+from fedlocal.builders.components import build_configured_strategy
 from fedlocal.slots.inner import Muon
 from fedlocal.vectors.trees import ParamSpec
 from strategies import diloco

@@ -5,9 +5,9 @@ from functools import partial
 
 import pytest
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from fedlocal.slots.compress import PowerSGD, RandomK, TopK
 from strategies import beer, moniqua, noloco
 from tests.support.problems.least_squares import distance, simulate

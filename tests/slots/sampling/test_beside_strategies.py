@@ -10,10 +10,10 @@ from omegaconf import OmegaConf
 
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.config.errors import instantiate_group
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
 from fedlocal.runtime import Vmapped
+from fedlocal.settings.errors import instantiate_group
 from tests.support.problems.ragged import model_for, ragged_clients
 from tests.support.strategies_in_conf import CONF, NAMES, strategy_of
 

@@ -17,8 +17,7 @@ from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.report.command import main
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.webpage.graphs import build_graph_charts
-from fedlocal.report.webpage.partitions import build_partition_charts
+from fedlocal.report.webpage.charts import build_graph_charts, build_partition_charts
 from fedlocal.slots.mixing import as_graph, check_graph
 from partitions import Partition
 from tests.support.report.folders import run_folder

@@ -2,9 +2,9 @@
 
 import json
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import build_run_metadata, compose
+from fedlocal.builders.run import build
 from fedlocal.jobs.run import run_job
+from fedlocal.settings.compose import build_run_metadata, compose
 
 DIGITS = "strategy=vrl_sgd K=3 H=3 partition=label_blocks model.hidden=[8] device=cpu"
 TABLES = "dataset=on_nodes dataset.columns=columns.json K=3 H=2 model.hidden=[3] device=cpu"

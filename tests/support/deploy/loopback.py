@@ -25,7 +25,7 @@ from fedlocal.flower.deploy.processes import (
     find_processes_by_env_tag,
     kill_program,
 )
-from fedlocal.flower.isolation import find_free_port
+from fedlocal.flower.host.isolation import find_free_port
 from tests.support.deploy import runs
 from tests.support.deploy.logs import latest_log, pause, start_logged, whole_log
 from tests.support.deploy.rules import ANY_APP, set_rules

@@ -3,7 +3,7 @@
 from flwr.proto.control_pb2 import ListRunsRequest, StartRunRequest
 from flwr.proto.fab_pb2 import Fab
 
-from fedlocal.flower.deploy.allow.app_hash import build_bundle
+from fedlocal.flower.deploy.allow.rules import build_bundle
 from fedlocal.flower.deploy.control_api import ControlApi
 from tests.support.deploy.hosts import until
 

@@ -21,7 +21,7 @@ from flwr.supercore.run import Run, RunNotRunningException
 from flwr.supernode import start_client_internal
 from flwr.supernode.cli import flower_supernode
 
-from fedlocal.flower.flower_internals import use_server_identity
+from fedlocal.flower.host.flower_internals import use_server_identity
 
 NODE = 9
 APP = Path("app.fab")

@@ -4,9 +4,8 @@ import csv
 
 from safetensors.torch import load_file
 
-from fedlocal.flower import transport
-from fedlocal.flower.inprocess import InProcessGrid
-from fedlocal.flower.inprocess_node import FIRST_NODE_ID
+from fedlocal.flower.protocol import transport
+from fedlocal.flower.user_app.inprocess import FIRST_NODE_ID, InProcessGrid
 
 
 class Killed(BaseException):

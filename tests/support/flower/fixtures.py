@@ -4,15 +4,11 @@ import time
 
 import pytest
 
-from fedlocal.flower import pending_reply, transport
-from fedlocal.flower.server import (
-    open_handshakes,
-    quorum,
-    site_activity,
-    site_registry,
-    strict_grid,
-)
-from fedlocal.flower.server.asynchrony import dispatcher, readiness
+from fedlocal.flower.protocol import transport
+from fedlocal.flower.protocol import transport as pending_reply
+from fedlocal.flower.server import attendance, objections, quorum, site_registry, strict_grid
+from fedlocal.flower.server.asynchrony import dispatcher
+from fedlocal.flower.server.asynchrony import dispatcher as readiness
 from tests.support.flower.lab import Lab
 
 
@@ -30,8 +26,8 @@ def pauses_cost_nothing(monkeypatch):
 
     for module in (transport, site_registry, dispatcher):
         monkeypatch.setattr(module, "sleep", sleep)
-    asynchronous = dispatcher, readiness, pending_reply, open_handshakes
-    for module in (transport, site_registry, quorum, site_activity, strict_grid, *asynchronous):
+    asynchronous = dispatcher, readiness, pending_reply, objections
+    for module in (transport, site_registry, quorum, attendance, strict_grid, *asynchronous):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + slept[0])
 
 

@@ -11,7 +11,6 @@ import pandas as pd
 from safetensors.torch import load_file
 
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
-from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.deploy.folders import create_deployment
 from fedlocal.flower.deploy.machine_settings import load_node_settings
@@ -20,10 +19,10 @@ from fedlocal.flower.deploy.membership import (
     create_site_with_join_request,
     install_trusted_roster,
 )
-from fedlocal.flower.inprocess import InProcessGrid
-from fedlocal.flower.inprocess_node import create_context
+from fedlocal.flower.host.wire_numbers import SUPERLINK_NODE_ID
+from fedlocal.flower.node.build import clear_node_caches
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
+from fedlocal.flower.user_app.inprocess import InProcessGrid, create_context
 from fedlocal.report.runs import read_rows
 from tests.support.data.descriptions import describe_table
 

@@ -15,9 +15,9 @@ from torch.utils.data import DataLoader, Dataset, random_split
 
 from fedlocal.data.lazy.sources import Source
 from fedlocal.data.pixels import IMAGENET
-from fedlocal.flower.client import handlers
-from fedlocal.flower.client.node_build import clear_node_caches
-from fedlocal.flower.refusals import decode_refusal
+from fedlocal.flower.node import handlers
+from fedlocal.flower.node.build import clear_node_caches
+from fedlocal.flower.protocol.refusals import decode_refusal
 from tests.support.flower.lab import Lab
 
 PLAIN = "dataset.input_shape=[2] dataset.num_classes=2"

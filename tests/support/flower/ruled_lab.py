@@ -7,11 +7,10 @@ from pathlib import Path
 import dp_accounting as dp
 import numpy as np
 
-from fedlocal.flower.deploy.allow.admission import CLIENT_TASK
-from fedlocal.flower.deploy.allow.app_hash import build_bundle
-from fedlocal.flower.deploy.allow.bundle import Bundle
+from fedlocal.flower.deploy.allow.admission import CLIENT_TASK, Bundle
 from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
-from fedlocal.flower.refusals import decode_refusal
+from fedlocal.flower.deploy.allow.rules import build_bundle
+from fedlocal.flower.protocol.refusals import decode_refusal
 from tests.support.flower.lab import Lab
 
 PUBLIC = {"target": {"outcome": ["well", "ill"]}, "columns": {"age": [0, 100], "dose": [0, 2]}}

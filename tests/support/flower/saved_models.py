@@ -3,8 +3,8 @@
 from safetensors.torch import load_file
 
 from fedlocal.flower.client_app import app as client_app
-from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
+from fedlocal.flower.user_app.inprocess import run_in_process
 
 
 def run_flower(folder, overrides, configs):

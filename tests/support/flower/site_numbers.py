@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fedlocal.flower.node import Node
+from fedlocal.flower.node.node import Node
 from fedlocal.vectors.trees import leaves
 
 

@@ -12,7 +12,7 @@ from torch.nn.functional import cross_entropy
 
 import strategies
 from fedlocal.flower import local_round, run_in_process, strategy_of
-from fedlocal.flower.inprocess import faultless
+from fedlocal.flower.user_app.inprocess import faultless
 from fedlocal.slots.compress import ErrorFeedback, TopK
 
 K, H, LR = 4, 5, 0.1

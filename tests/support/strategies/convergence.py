@@ -11,7 +11,7 @@ from hydra.utils import instantiate
 from torch import nn
 
 import fedlocal
-from fedlocal.config.components import build_configured_strategy
+from fedlocal.builders.components import build_configured_strategy
 from fedlocal.utils.run_warnings import collect_warnings
 from tests.support.problems.least_squares import half_squared_error
 from tests.support.problems.ragged import Adapted

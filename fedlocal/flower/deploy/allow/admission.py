@@ -1,29 +1,45 @@
 """Decide whether a task may run under a site's rules. Nothing of the app is written or imported."""
 
 import json
+import os
+import sys
+import tomllib
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cached_property
+from hashlib import sha256
+from io import BytesIO
+from pathlib import Path
+from pkgutil import resolve_name
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
+from zipfile import ZipFile
 
-from fedlocal.flower.app_bundle import CLIENT_APP
-from fedlocal.flower.deploy import submitted_app
-from fedlocal.flower.deploy.allow.bundle import Bundle
-from fedlocal.flower.deploy.allow.literals import (
+from fedlocal.flower.deploy import submissions
+from fedlocal.flower.deploy.allow.overrides import (
     ParsedOverride,
     build_override_refusal,
+    check_overrides,
     parse_literal_overrides,
 )
-from fedlocal.flower.deploy.allow.overrides import check_overrides
 from fedlocal.flower.deploy.allow.rules import NotAllowed, SiteAllowlist
+from fedlocal.flower.deploy.submissions import PYPROJECT
+from fedlocal.flower.host.app_bundle import CLIENT_APP
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.utils.flat_config import flatten
 
 CLIENT_TASK = "flwr-clientapp"
 SECURE_AGGREGATION_KEY = "runtime.secure_aggregation"
 # Keys of the run configuration that name no file of a node.
-_SERVER_KEYS = *submitted_app.RUN_CONFIG_KEYS, "sweep"
+_SERVER_KEYS = *submissions.RUN_CONFIG_KEYS, "sweep"
 # Keys that give simulated nodes their folders.
 _SIMULATION_KEYS = "nodes", "keys", "fedlocal-warnings"
-_FILES_OF_EVERY_APP = {submitted_app.PYPROJECT, ".info/CONTENT"}
+_FILES_OF_EVERY_APP = {submissions.PYPROJECT, ".info/CONTENT"}
+
+AUDIT_LOG = "audit.jsonl"
+# Bytes at the end of the log in which a run's last entry is looked for.
+_TAIL_BYTES = 1 << 20
 
 
 class Task(NamedTuple):
@@ -97,3 +113,91 @@ def _require_secure_aggregation(bundle: Bundle, settings: Sequence[ParsedOverrid
         raise NotAllowed("secure_aggregation", f"only the ClientApp {CLIENT_APP} masks its replies")
     if {setting.key: setting.value for setting in settings}.get(SECURE_AGGREGATION_KEY) is not True:
         raise NotAllowed("secure_aggregation", f"the run needs {SECURE_AGGREGATION_KEY}=true")
+
+
+@dataclass(frozen=True)
+class Bundle:
+    """A Flower App Bundle (a ZIP file of an app's code) received from the server, in memory.
+
+    The content is untrusted: compare `hash` with the site's allowlist before using any other
+    member.
+    """
+
+    content: bytes
+
+    @cached_property
+    def hash(self) -> str:
+        """SHA-256 of the bytes; the name and the hash that the server states are never used."""
+        return sha256(self.content).hexdigest()
+
+    @cached_property
+    def files(self) -> dict[str, bytes]:
+        """Content of each file, by its relative path."""
+        with ZipFile(BytesIO(self.content)) as archive:
+            return {name: archive.read(name) for name in archive.namelist()}
+
+    @cached_property
+    def app(self) -> dict[str, Any]:
+        """The table [tool.flwr.app] of pyproject.toml."""
+        return tomllib.loads(self.files[PYPROJECT].decode())["tool"]["flwr"]["app"]
+
+    @property
+    def client_app(self) -> str:
+        """The ClientApp as `module:attribute`; "" if there is none."""
+        return self.app["components"].get("clientapp", "")
+
+    def load(self, apps: Path) -> Any:
+        """Unpack the app into `apps/HASH`, add that to `sys.path`, and import the ClientApp."""
+        folder = apps / self.hash
+        if not folder.exists():
+            apps.mkdir(mode=0o700, parents=True, exist_ok=True)
+            with (
+                TemporaryDirectory(dir=apps) as temp_dir,
+                ZipFile(BytesIO(self.content)) as archive,
+            ):
+                archive.extractall(Path(temp_dir, "app"))
+                Path(temp_dir, "app").rename(folder)
+        sys.path.insert(0, str(folder))
+        return resolve_name(self.client_app)
+
+
+def log_admission_decision(node_folder: Path, task: Task, refusal_reason: str | None) -> None:
+    """Append to the site's audit log whether a task from the server was allowed or refused.
+
+    `refusal_reason` is the reason for refusing, or None if the task was allowed. The entry is
+    synced to disk, or skipped if it repeats the last entry of the same run.
+
+    Raises:
+        OSError: The log cannot be written.
+    """
+    entry = {
+        # Many readers of JSON would round a number of 64 bits.
+        "run": str(task.run),
+        "task": task.kind,
+        "app": task.bundle.hash,
+        "run_config": dict(sorted(task.run_config.items())),
+        "overrides": task.overrides,
+        "refusal": refusal_reason,
+    }
+    line = json.dumps({"time": datetime.now(UTC).isoformat(timespec="seconds")} | entry).encode()
+    descriptor = os.open(node_folder / AUDIT_LOG, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
+    with open(descriptor, "a+b") as log:
+        size = log.tell()
+        tail_start = log.seek(max(0, size - _TAIL_BYTES - len(line)))
+        tail = log.read(size - tail_start)
+        if not _is_repeated_entry(line, tail):
+            # A power failure may have cut the last line.
+            separator = b"" if tail[-1:] in (b"", b"\n") else b"\n"
+            log.write(separator + line + b"\n")
+            log.flush()
+            os.fsync(descriptor)
+
+
+def _is_repeated_entry(line: bytes, tail: bytes) -> bool:
+    """Return whether a new audit log line repeats the latest entry of the same run.
+
+    `tail` holds the last bytes of the log file. Timestamps are ignored.
+    """
+    _, run, rest = line.split(b",", 2)
+    entries = (earlier.split(b",", 2) for earlier in reversed(tail.splitlines()))
+    return next((entry[2:] == [rest] for entry in entries if entry[1:2] == [run]), False)

@@ -1,20 +1,30 @@
 """Check the overrides of a message against `accepted.toml`, before anything composes them."""
 
+import ast
 import re
-from collections.abc import Collection, Mapping, Sequence
+import shlex
+import sys
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from importlib.util import find_spec
 from pathlib import Path
+from typing import Any, NamedTuple
 
-from fedlocal.config.known_keys import parse_import_path
-from fedlocal.flower.deploy.allow.literals import (
-    ParsedOverride,
-    build_override_refusal,
-    walk_nested,
-)
-from fedlocal.flower.deploy.allow.targets import is_defined_in_app
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.errors import HydraException
+
+from fedlocal.flower.deploy.allow.rules import NotAllowed
+from fedlocal.settings.known_keys import parse_import_path
 from fedlocal.utils.files.reading import read_toml
 from fedlocal.utils.spelling import to_stored_spelling
 
 _ACCEPTED = read_toml(Path(__file__).with_name("accepted.toml"))
+
+# No package (@), subgroup (/) or index. A deletion (~) needs a dotted key.
+_ASSIGNMENT = re.compile(r"\+{0,2}(\w+(?:\.\w+)*)=.*|~(\w+(?:\.\w+)+)", re.ASCII)
+# Characters of an override that a refusal quotes.
+_MAX_QUOTED_CHARS = 120
+
+_DEFINITIONS = (ast.FunctionDef, ast.ClassDef)
 
 
 def _list_accepted_keys(section: str) -> frozenset[str]:
@@ -199,3 +209,140 @@ def _may_open_file_or_download(setting: ParsedOverride, is_on_nodes: bool) -> bo
         return value is not None and not re.fullmatch(PATTERNS[key], str(value))
     is_set = value is not None and value is not False
     return is_set and (key in OFF or (key in REPLACED and not is_on_nodes))
+
+
+class ParsedOverride(NamedTuple):
+    """A parsed Hydra override.
+
+    Attributes:
+        text: The override as it was given.
+        key: The dotted key, without a leading `+`.
+        value: The value as Hydra reads it; None for a deletion.
+    """
+
+    text: str
+    key: str
+    value: Any
+
+
+def parse_literal_overrides(line: str) -> list[ParsedOverride]:
+    """Parse a shell-quoted line of Hydra overrides, keeping their order.
+
+    Raises:
+        NotAllowed: An override is not KEY=VALUE with a literal value.
+
+    >>> parse_literal_overrides("++model.hidden=[8,4]")
+    [ParsedOverride(text='++model.hidden=[8,4]', key='model.hidden', value=[8, 4])]
+    """
+    try:
+        texts = shlex.split(line)
+    except ValueError:
+        raise build_override_refusal(line, "has unbalanced quotes") from None
+    parser = OverridesParser.create()
+    return [_parse_literal_override(text, parser) for text in texts]
+
+
+def build_override_refusal(override: str, reason: str) -> NotAllowed:
+    """Return the error that refuses the override `override` under the rule `allow.settings`."""
+    ellipsis = "..." if len(override) > _MAX_QUOTED_CHARS else ""
+    return NotAllowed("settings", f"{override[:_MAX_QUOTED_CHARS]}{ellipsis} {reason}")
+
+
+def walk_nested(value: Any) -> Iterator[Any]:
+    """Yield a value, and all keys and values that are nested in it."""
+    yield value
+    if isinstance(value, list | dict):
+        for inner in [*value, *value.values()] if isinstance(value, dict) else value:
+            yield from walk_nested(inner)
+
+
+def _parse_literal_override(text: str, parser: OverridesParser) -> ParsedOverride:
+    """Parse one Hydra override; raise NotAllowed unless it is KEY=VALUE with a literal value."""
+    if not (assignment := _ASSIGNMENT.fullmatch(text)):
+        raise build_override_refusal(text, "is not of the form KEY=VALUE")
+    try:
+        value = parser.parse_overrides([text])[0].value()
+    except HydraException, RecursionError:
+        raise build_override_refusal(text, "cannot be parsed") from None
+    if not all(map(_is_literal, [text, *walk_nested(value)])):
+        raise build_override_refusal(
+            text, "has an interpolation, a sweep or a nested _target_; give a literal"
+        )
+    return ParsedOverride(text, assignment[1] or assignment[2], value)
+
+
+def _is_literal(value: object) -> bool:
+    """Return whether an override's value is plain data that Hydra will not evaluate.
+
+    Interpolations (`${...}`), sweeps and mappings with a key like `_target_` are not. Nested values
+    are not inspected.
+    """
+    if isinstance(value, dict):
+        return not any(re.search(r"\b_\w+_\b", str(key)) for key in value)
+    if isinstance(value, str):
+        return "${" not in value
+    return isinstance(value, list | int | float | None)
+
+
+def is_defined_in_app(target: str, files: Mapping[str, bytes]) -> bool:
+    r"""Return whether MODULE.NAME is a public top-level function or class of an app.
+
+    Hydra follows any chain of attributes, so a prefix such as `mine.` would prove nothing.
+
+    >>> files = {"mine.py": b"import os\nfrom os import system\ndef sharp(): ..."}
+    >>> [is_defined_in_app(f"mine.{name}", files) for name in ("sharp", "system", "os.system")]
+    [True, False, False]
+    """
+    if not re.fullmatch(r"[A-Za-z]\w*(\.[A-Za-z]\w*)+", target, re.ASCII):
+        return False
+    *modules, name = target.split(".")
+    if _is_shadowed(modules[0], files):
+        return False
+    for depth in range(1, len(modules)):
+        package = "/".join(modules[:depth])
+        # An attribute of a package takes precedence over its submodule.
+        if (
+            f"{package}.py" in files
+            or _find_last_binding(modules[depth], package, files) is not None
+        ):
+            return False
+    return isinstance(_find_last_binding(name, "/".join(modules), files), _DEFINITIONS)
+
+
+def _is_shadowed(module: str, files: Mapping[str, bytes]) -> bool:
+    """Return whether importing the top-level `module` could load code from outside the app.
+
+    That code may be in the standard library, already imported, or installed. `files` maps the app's
+    file paths to their content.
+    """
+    if module in sys.stdlib_module_names or module in sys.modules:
+        return True
+    # An installed package takes precedence over a folder without __init__.py.
+    return _get_module_source(module, files) is None and find_spec(module) is not None
+
+
+def _get_module_source(module: str, files: Mapping[str, bytes]) -> bytes | None:
+    """Return the source of an app's module or package, given as `a/b`; None if it is absent."""
+    return files.get(f"{module}/__init__.py", files.get(f"{module}.py"))
+
+
+def _find_last_binding(name: str, module: str, files: Mapping[str, bytes]) -> ast.stmt | None:
+    """Return the last top-level statement that may define, assign or import `name`; or None.
+
+    `module` is a path such as `a/b`. Its source is taken from `files`, the app's files by path.
+    """
+    body = ast.parse(_get_module_source(module, files) or b"").body
+    bindings = (statement for statement in reversed(body) if _can_bind_name(statement, name))
+    return next(bindings, None)
+
+
+def _can_bind_name(node: ast.AST, name: str) -> bool:
+    """Return whether an AST node may define, assign or import `name` at module level."""
+    match node:
+        case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+            return node.name == name
+        case ast.Name(ctx=ast.Store()):
+            return node.id == name
+        case ast.alias():
+            return (node.asname or node.name.partition(".")[0]) in (name, "*")
+    return any(_can_bind_name(child, name) for child in ast.iter_child_nodes(node))

@@ -6,12 +6,16 @@ from pathlib import Path
 
 from flwr.app import Context, Error, Message
 
-from fedlocal.flower.deploy.allow.admission import Task, check_task_allowed
-from fedlocal.flower.deploy.allow.audit_log import log_admission_decision
-from fedlocal.flower.deploy.allow.bundle import Bundle
+from fedlocal.flower.deploy.allow.admission import (
+    Bundle,
+    Task,
+    check_task_allowed,
+    log_admission_decision,
+)
 from fedlocal.flower.deploy.allow.rules import NotAllowed, SiteAllowlist, load_site_allowlist
+from fedlocal.flower.host.wire_numbers import ErrorCode
 from fedlocal.flower.limits.settings import LIMITS_CONFIG_KEY
-from fedlocal.flower.refusals import (
+from fedlocal.flower.protocol.refusals import (
     BUDGET_SPENT,
     DECLINED,
     RUN_MISMATCH,
@@ -19,7 +23,6 @@ from fedlocal.flower.refusals import (
     decode_refusal,
     encode_refusal,
 )
-from fedlocal.flower.wire_numbers import ErrorCode
 from fedlocal.utils.text import escape_control_characters
 
 # The folder of unpacked apps, in the node's folder.

@@ -1,29 +1,42 @@
-"""Give each site new work as soon as its update has arrived, and store the resulting events."""
+"""Give each site new work as soon as its update has arrived, and store the resulting events.
 
-from collections.abc import Callable
+Keep the updates of the current round on disk until a checkpoint contains them.
+
+A node holds only the two latest states of a client, but a fast client makes several exchanges in
+one round. A resumed server therefore takes that round's updates from here instead of asking again.
+"""
+
+import os
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 from time import monotonic, sleep
+from typing import Any
 
+import numpy as np
 from flwr.app import Message, RecordDict
 
-from fedlocal.flower.eager_steps import adopt_node_eager_fallback
-from fedlocal.flower.inline_payloads import restore_inlined_payloads
-from fedlocal.flower.node_store import NO_ROUND
-from fedlocal.flower.pending_reply import PendingReply
-from fedlocal.flower.refusals import SITE_CHANGE_CAUSES, read_refusal_cause
-from fedlocal.flower.server.asynchrony.event_file import EventFile
-from fedlocal.flower.server.asynchrony.readiness import SiteReadiness
-from fedlocal.flower.server.asynchrony.update_store import UpdateStore
-from fedlocal.flower.server.quorum import finalize_request, raise_if_request_declined
+from fedlocal.flower.protocol.eager_steps import adopt_node_eager_fallback
+from fedlocal.flower.protocol.plain_records import restore_inlined_payloads
+from fedlocal.flower.protocol.records import NO_ROUND
+from fedlocal.flower.protocol.refusals import SITE_CHANGE_CAUSES, read_refusal_cause
+from fedlocal.flower.protocol.sites import Stopped, format_site_names
+from fedlocal.flower.protocol.transport import PendingReply
+from fedlocal.flower.server.quorum import (
+    MAX_RETRY_SECONDS,
+    finalize_request,
+    raise_if_request_declined,
+)
 from fedlocal.flower.server.round_requests import (
     Request,
     create_upload_validator,
     decode_replies_and_plan_retries,
 )
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import Stopped
-from fedlocal.rounds.clock.arrivals import Event, EventKind
+from fedlocal.migrations import FORMAT, upgrade
+from fedlocal.rounds.clock.arrivals import HEADER, Event, EventKind, format_events, read_events
 from fedlocal.rounds.real_order import (
     choose_async_local_steps,
     count_processed_events,
@@ -31,10 +44,13 @@ from fedlocal.rounds.real_order import (
     rebuild_pending_request,
     record_sent_request,
 )
-from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.files.run_layout import ARRIVALS, CHECKPOINT
+from fedlocal.utils.files.reading import FileRefused, read_text, wrap_parse_errors
+from fedlocal.utils.files.run_layout import ARRIVALS, CHECKPOINT, UPDATE_PREFIX
+from fedlocal.utils.files.writing import fsync_folder, write_atomically
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.text import format_count
 
 log = get_logger(__name__)
 
@@ -47,6 +63,9 @@ _GRACE_SECONDS = 10.0
 
 # See `FlowerNodes.write_requests`.
 WriteRequests = Callable[[Simulation, RunState, dict[int, Request]], dict[int, RecordDict]]
+
+# After this many consecutive failed requests, only an update shows that a site has recovered.
+_MAX_FAILURES = 2
 
 
 class Dispatcher:
@@ -251,3 +270,175 @@ class Dispatcher:
     def _append(self, event: Event) -> None:
         assert self._file is not None
         self._file.append(event)
+
+
+class SiteReadiness:
+    """Decides which sites of an asynchronous run may get a new training request.
+
+    A site is retried with a backoff after a failed request. Training pauses while fewer than
+    `min_nodes` sites are connected and answering.
+
+    Attributes:
+        num_spare_sites: Number of sites that the run can do without.
+    """
+
+    def __init__(self, registry: SiteRegistry, min_nodes: int) -> None:
+        self._registry = registry
+        self._min_nodes = min_nodes
+        self._failures = Counter[int]()
+        self._retry_times = dict[int, float]()
+        self._last_quorum = monotonic()
+        self._awaited = list[int]()
+        self.num_spare_sites = len(registry.sites) - min_nodes
+
+    @property
+    def is_paused(self) -> bool:
+        """True while fewer sites answer than the run needs."""
+        return bool(self._awaited)
+
+    def update(self, busy: set[int]) -> None:
+        """Pause or continue the dispatch; raise NodesMissing if a pause outlasts the patience.
+
+        Args:
+            busy: The sites with an open request.
+        """
+        registry = self._registry
+        answering = {site for site in registry.greetings if not self._is_failing(site)}
+        missing = sorted(set(range(len(registry.sites))) - answering)
+        sites = [registry.sites[site] for site in missing]
+        is_paused = len(answering) < self._min_nodes
+        if not self.is_paused:
+            self._last_quorum = monotonic()
+        awaited = missing if is_paused else []
+        if awaited != self._awaited:
+            self._awaited = awaited
+            registry.mark_awaited(awaited)
+            registry.save()
+            if is_paused:
+                needed = format_count(self._min_nodes, "site")
+                log.warning("the run needs %s, and waits for %s", needed, format_site_names(sites))
+        # A failing site may still finish the request that it has.
+        extra = registry.timeout_seconds if busy - answering else 0
+        if is_paused and monotonic() - self._last_quorum >= registry.patience_seconds + extra:
+            raise registry.build_timeout_error(sites, self._min_nodes)
+
+    def list_ready(self) -> list[int]:
+        """Return the sites that may get work; during a pause, only failing sites are retried."""
+        return [
+            site
+            for site in sorted(self._registry.greetings)
+            if monotonic() >= self._retry_times.get(site, -inf)
+            and (not self.is_paused or self._is_failing(site))
+        ]
+
+    def record_update(self, site: int) -> None:
+        """Record that a site has sent a usable update, which resets its failure count."""
+        del self._failures[site]
+        self._registry.sites[site].record_reply_time()
+
+    def record_failure(self, site: int) -> None:
+        """Record a failed request to a site, and back off before the next one."""
+        self._retry_times[site] = monotonic() + min(self._failures[site] ** 2, MAX_RETRY_SECONDS)
+        self._failures[site] += 1
+
+    def _is_failing(self, site: int) -> bool:
+        """Return whether a site has reached the limit of consecutive failed requests."""
+        return self._failures[site] >= _MAX_FAILURES
+
+
+class EventFile:
+    """The on-disk log of an asynchronous run's events, such as sent requests and arrived updates.
+
+    Each event is written before it takes effect. The log may thus hold events that the latest
+    checkpoint lacks, which a resumed run replays.
+    """
+
+    def __init__(self, path: Path, applied: int) -> None:
+        """Open the log, of which the checkpoint contains `applied` events; 0 starts a new log.
+
+        Raises:
+            FileRefused: The file is damaged, or lacks events of the checkpoint.
+        """
+        self._path = path
+        self.events = _read_complete_events(path) if applied else []
+        if len(self.events) < applied:
+            raise FileRefused(
+                f"{path} has {len(self.events)} of the checkpoint's {applied} events; restore it"
+            )
+        write_atomically(path, f"{HEADER}\n{format_events(self.events)}".encode())
+        fsync_folder(path.parent)
+
+    def append(self, event: Event) -> None:
+        """Store an event durably."""
+        with self._path.open("ab") as file:
+            file.write(format_events([event]).encode())
+            file.flush()
+            os.fsync(file.fileno())
+        self.events.append(event)
+
+
+def _read_complete_events(path: Path) -> list[Event]:
+    """Read an asynchronous run's event log, and remove a last line that a crash left incomplete.
+
+    The event on such a line has never taken effect.
+    """
+    with wrap_parse_errors(path, "the order of arrivals", "restore it"):
+        text = read_text(path)
+    write_atomically(path, text[: text.rfind("\n") + 1])
+    return read_events(path)
+
+
+@dataclass(frozen=True)
+class UpdateStore:
+    """Keeps the client updates of an asynchronous run's current round on disk.
+
+    A checkpoint is saved after every round. A server that restarts in the middle of a round reads
+    that round's updates from here instead of requesting them again.
+
+    Attributes:
+        folder: The checkpoint's folder, which also holds the update files.
+    """
+
+    folder: Path
+
+    def save(self, state: RunState, plan: RoundPlan, payloads: Mapping[int, bytes]) -> None:
+        """Store the payloads of a plan's members durably, and remove those of earlier rounds."""
+        arrays: dict[str, Any] = {
+            str(client): np.frombuffer(data, np.uint8) for client, data in payloads.items()
+        }
+        self.folder.mkdir(exist_ok=True)
+        file = self.locate(state, plan)
+        write_atomically(file, lambda path: np.savez(path, format=FORMAT, **arrays))
+        # This also makes the last checkpoint durable, which replaces the earlier updates.
+        fsync_folder(self.folder)
+        for other in self.folder.glob(f"{UPDATE_PREFIX}*"):
+            if not other.name.startswith(_format_update_file_prefix(state)):
+                other.unlink()
+
+    def load(self, state: RunState, plan: RoundPlan) -> dict[int, bytes]:
+        """Return the payloads of a plan's members; raise FileRefused if any is not stored."""
+        file = self.locate(state, plan)
+        with (
+            wrap_parse_errors(file, "stored updates"),
+            file.open("rb") as raw,
+            np.load(raw) as archive,
+        ):
+            updates = upgrade("updates", {**archive, "format": int(archive["format"])}, file)
+            return {client: updates[str(client)].tobytes() for client in plan.members.tolist()}
+
+    def locate(self, state: RunState, plan: RoundPlan) -> Path:
+        """Return the file of a plan's updates."""
+        name = f"{_format_update_file_prefix(state)}{plan.members[0]}-{plan.round_index}.npz"
+        return self.folder / name
+
+    def clear(self) -> None:
+        """Remove all updates."""
+        for file in self.folder.glob(f"{UPDATE_PREFIX}*"):
+            file.unlink()
+
+
+def _format_update_file_prefix(state: RunState) -> str:
+    """Return the file name prefix of the updates in the server's current round."""
+    # The state of a request has the request's index in place of the server's round.
+    index = state.in_flight.exchanges // len(state.clients.counted)
+    return f"{UPDATE_PREFIX}{state.clients.run}-{index}-"

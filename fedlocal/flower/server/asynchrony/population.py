@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from typing import Any
 
-from fedlocal.flower.server.asynchrony.dispatcher import Dispatcher
-from fedlocal.flower.server.asynchrony.update_store import UpdateStore
+from fedlocal.flower.protocol.sites import format_site_names
+from fedlocal.flower.server.asynchrony.dispatcher import Dispatcher, UpdateStore
 from fedlocal.flower.server.attendance import count_updates_per_site
 from fedlocal.flower.server.remote_population import FlowerNodes, accept_and_stack_uploads
 from fedlocal.flower.server.round_requests import (
@@ -12,7 +12,6 @@ from fedlocal.flower.server.round_requests import (
     create_upload_decoder,
     create_upload_validator,
 )
-from fedlocal.flower.sites import format_site_names
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.clock.arrivals import Event
 from fedlocal.rounds.evaluations.scoring import ClientScore

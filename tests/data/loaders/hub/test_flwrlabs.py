@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.data import femnist, shakespeare
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
+from fedlocal.settings.compose import compose
+from fedlocal.settings.errors import ConfigError
 from tests.support.data.hub import (
     hub,  # noqa: F401 - a fixture
     speech,

@@ -11,11 +11,11 @@ from torch import nn
 
 import fedlocal
 from fedlocal import Clients
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.builders.run import build
 from fedlocal.data import huggingface
 from fedlocal.data.examples import examples_to_tensors
 from fedlocal.data.loaders.custom import as_dataset
+from fedlocal.settings.compose import compose
 from strategies.local_sgd import local_sgd
 from tests.support.data.huggingface import (
     pytestmark,  # noqa: F401

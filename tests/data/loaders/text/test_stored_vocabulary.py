@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from fedlocal.config.initial_preprocessing import check_vocabulary
+from fedlocal.builders.preprocessing import check_vocabulary
 from fedlocal.data import text, text_csv, tokens
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors

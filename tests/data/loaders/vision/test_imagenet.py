@@ -7,14 +7,14 @@ import pytest
 import torch
 from PIL import Image
 
-from fedlocal.config.build import build
-from fedlocal.config.errors import ConfigError
+from fedlocal.builders.run import build
 from fedlocal.data import imagenet, tiny_imagenet
 from fedlocal.data.loaders.vision.image_cache import crop, read_images
 from fedlocal.data.pixels import standardize_uint8_images
 from fedlocal.objective.augment import CropFlip
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
+from fedlocal.settings.errors import ConfigError
 from tests.support.strategies_in_conf import composed
 
 WNIDS = ("n01443537", "n01629819", "n02056570")

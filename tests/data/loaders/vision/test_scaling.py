@@ -10,12 +10,12 @@ import torch
 from PIL import Image
 
 from fedlocal import data as loaders
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
-from fedlocal.config.data import build_dataset
-from fedlocal.config.privacy_leaks import find_preprocessing_privacy_costs
+from fedlocal.builders.data import build_dataset
+from fedlocal.builders.privacy_leaks import find_preprocessing_privacy_costs
+from fedlocal.builders.run import build
 from fedlocal.data.loaders.vision import torchvision_sets
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
+from fedlocal.settings.compose import compose
 
 RNG = np.random.default_rng(0)
 # The channels differ in mean and spread, and the test images from the training images.

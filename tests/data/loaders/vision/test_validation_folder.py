@@ -7,7 +7,7 @@ import pytest
 import torch
 from PIL import Image
 
-from fedlocal.config.data import build_dataset
+from fedlocal.builders.data import build_dataset
 from fedlocal.data import imagefolder
 from fedlocal.data.lazy.inputs import materialize_if_streamed
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset

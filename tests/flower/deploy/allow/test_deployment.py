@@ -5,10 +5,10 @@ import os
 
 import pytest
 
-from fedlocal.flower.deploy.allow.app_hash import compute_app_hash
+from fedlocal.flower.deploy.allow.rules import compute_app_hash
 from fedlocal.flower.deploy.folders import create_deployment
 from fedlocal.flower.deploy.machine_settings import get_default_node_folders
-from fedlocal.flower.deploy.submitted_app import store_app
+from fedlocal.flower.deploy.submissions import store_app
 from tests.support.deploy.loopback import LocalDeployment
 from tests.support.deploy.marker_apps import (
     AGENT,

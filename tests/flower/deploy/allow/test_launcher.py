@@ -1,5 +1,6 @@
 """Without rules, the launcher runs what Flower's executor runs."""
 
+import os
 import runpy
 import sys
 from types import SimpleNamespace
@@ -7,9 +8,10 @@ from types import SimpleNamespace
 import pytest
 from flwr.supercore import constant
 
-from fedlocal.flower import app_bundle
-from fedlocal.flower.deploy.allow import launcher, runtime_api
-from fedlocal.flower.deploy.submitted_app import store_app
+from fedlocal.flower.deploy.allow import launcher
+from fedlocal.flower.deploy.allow import launcher as runtime_api
+from fedlocal.flower.deploy.submissions import store_app
+from fedlocal.flower.host import app_bundle
 from tests.support.deploy.hosts import until
 from tests.support.deploy.loopback import LocalDeployment
 from tests.support.deploy.marker_apps import AGENT, markers, run_agent, write_app
@@ -82,7 +84,9 @@ def test_a_client_app_starts_once_the_last_one_has_stored_its_state(monkeypatch,
             return pid, 0
         return 0, 0
 
-    system = SimpleNamespace(getppid=iter([1, 1, 0]).__next__, waitpid=waitpid, WNOHANG=1)
+    system = SimpleNamespace(
+        getpid=os.getpid, getppid=iter([1, 1, 0]).__next__, waitpid=waitpid, WNOHANG=1
+    )
     monkeypatch.setattr(launcher, "os", system)
     monkeypatch.setattr(launcher, "_BUSY_SECONDS", 0)
     monkeypatch.setattr(launcher, "_fork", lambda: events.append("fork") or len(events))

@@ -7,12 +7,11 @@ import shlex
 import pytest
 import yaml
 
-from fedlocal.config.known_keys import SHARED_DATASET_KEYS, read_top_level_names
-from fedlocal.config.overrides import format_override_value
-from fedlocal.flower.deploy.allow.overrides import OPTIONS
+from fedlocal.flower.deploy.allow.overrides import OPTIONS, is_defined_in_app
 from fedlocal.flower.deploy.allow.rules import NotAllowed
-from fedlocal.flower.deploy.allow.targets import is_defined_in_app
-from fedlocal.flower.server.node_overrides import inline_preprocessing_file
+from fedlocal.flower.server.run_start import inline_preprocessing_file
+from fedlocal.settings.known_keys import SHARED_DATASET_KEYS, read_top_level_names
+from fedlocal.settings.overrides import format_override_value
 from fedlocal.utils.flat_config import flatten
 from tests.support.deploy.overrides import (
     check,

@@ -12,17 +12,27 @@ from flwr.app import ConfigRecord, Context, Message, RecordDict
 from fedlocal.flower.deploy.allow.admission import (
     CLIENT_TASK,
     SECURE_AGGREGATION_KEY,
+    Bundle,
     Task,
     check_task_allowed,
 )
-from fedlocal.flower.deploy.allow.app_hash import build_bundle, compute_app_hash
-from fedlocal.flower.deploy.allow.bundle import Bundle
 from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
-from fedlocal.flower.deploy.allow.rules import NotAllowed, SiteAllowlist, load_site_allowlist
+from fedlocal.flower.deploy.allow.rules import (
+    NotAllowed,
+    SiteAllowlist,
+    build_bundle,
+    compute_app_hash,
+    load_site_allowlist,
+)
 from fedlocal.flower.deploy.machine_settings import load_node_settings
 from fedlocal.flower.deploy.superlink_and_supernode import build_supernode_program
-from fedlocal.flower.flower_internals import use_server_identity
-from fedlocal.flower.refusals import RUN_MISMATCH, STALE_MODEL, decode_refusal, encode_refusal
+from fedlocal.flower.host.flower_internals import use_server_identity
+from fedlocal.flower.protocol.refusals import (
+    RUN_MISMATCH,
+    STALE_MODEL,
+    decode_refusal,
+    encode_refusal,
+)
 from tests.support.deploy.rules import ANY_APP, set_rules
 
 ECHO = """

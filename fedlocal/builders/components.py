@@ -1,0 +1,289 @@
+"""Build a configuration's strategy, personalized models, loss and named entries such as metrics."""
+
+from annotationlib import Format
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast, get_args, get_type_hints
+
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.builders.client_optimizer import (
+    apply_client_optimizer,
+    is_sgd_or_adam_configured,
+    unwrap_optimizer,
+)
+from fedlocal.builders.model import import_custom_forward
+from fedlocal.builders.run_length import (
+    build_lr_schedule,
+    fit_run_length,
+    spread_decay_over_steps,
+    warn_of_long_warmup,
+    warn_of_step_count_mismatch,
+)
+from fedlocal.data.dataset import NO_TOKEN, Dataset
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.objective import Loss
+from fedlocal.objective.class_criteria import CrossEntropy
+from fedlocal.objective.criteria import BinaryCrossEntropy
+from fedlocal.objective.loss_context import drop_context_argument
+from fedlocal.objective.losses import loss_for
+from fedlocal.settings.errors import instantiate_group, instantiate_optional
+from fedlocal.settings.known_keys import is_builtin_target
+from fedlocal.settings.overrides import flatten_unresolved
+from fedlocal.settings.schedule_horizon import BY_STEPS_KEY
+from fedlocal.settings.target_lookup import build_callable, locate_target
+from fedlocal.slots import Companion, Component, Correction, Period, Rate
+from fedlocal.slots.compress import Identity, has_error_feedback
+from fedlocal.slots.correction import Chain, WeightDecay, decay_of
+from fedlocal.slots.inner import SGD, Adam
+from fedlocal.slots.inner.base import Buffered
+from fedlocal.slots.mixing.regions import InRegions
+from fedlocal.slots.period.adaptive import iter_nested_periods
+from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.user_code import read_signature
+
+log = get_logger(__name__)
+
+
+def build_configured_strategy(cfg: DictConfig) -> Strategy:
+    """Build the federated algorithm that `cfg.strategy` names, with separately chosen parts.
+
+    Other config groups choose the schedules of local steps and learning rates, the client
+    optimizer, a gradient correction and the compressors. They cannot replace a component that the
+    algorithm's definition fixes.
+    """
+
+    def bind_strategy(schedules: dict[str, Component]) -> Callable[..., Strategy]:
+        make = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
+        return partial(make, **schedules)
+
+    schedules = _build_schedules(cfg)
+    strategy = (make_strategy := bind_strategy(schedules))()
+    _check_strategy(cfg, strategy, schedules.get("period"))
+    before = flatten_unresolved(cfg)
+    if not strategy.rounds:
+        fit_run_length(cfg, strategy.period)
+    *_, period = iter_nested_periods(strategy.period)
+    if flatten_unresolved(cfg) != before or OmegaConf.select(cfg, BY_STEPS_KEY):
+        # The schedules, and a setting of the strategy, may refer to the fitted length.
+        schedules = _build_schedules(cfg)
+        if OmegaConf.select(cfg, BY_STEPS_KEY):
+            schedules["lr"] = spread_decay_over_steps(schedules["lr"], period)
+        strategy = (make_strategy := bind_strategy(schedules))()
+    warn_of_long_warmup(cfg, schedules.get("lr"), period.steps_in(strategy.rounds or cfg.rounds))
+    parts = _build_compressors(cfg, strategy)
+    strategy = apply_client_optimizer(cfg, strategy, make_strategy)
+    if (chosen := _chain_correction(cfg, strategy.correction)) is not None:
+        parts["correction"] = chosen
+    strategy = replace(strategy, **parts)
+    for slot in ("uplink", "downlink"):
+        link = getattr(strategy, slot)
+        if (
+            cfg[slot].get("error_feedback") is False
+            and has_error_feedback(link)
+            and not link.lossless
+        ):
+            log.warning(
+                "%s.error_feedback=false does nothing: error feedback is part of %s;"
+                " strategy=local_sgd uses %s= as configured", slot, cfg.strategy._target_, slot,
+            )  # fmt: skip
+    return strategy
+
+
+def _check_strategy(cfg: DictConfig, strategy: Any, period: Component | None) -> None:
+    """Refuse a result that is no strategy, or that ignores the chosen `period`."""
+    target = cfg.strategy._target_
+    if not isinstance(strategy, Strategy):
+        raise ValueError(
+            f"strategy._target_={target} returned {strategy!r}; it must return a"
+            " fedlocal.slots.Strategy"
+        )
+    if period is not None and strategy.rounds is not None:
+        raise ValueError(
+            f"{target} ends after {strategy.rounds} round by definition, so there is no period to"
+            " choose; its local steps are strategy.period"
+        )
+    if period is not None and all(
+        one is not period for one in iter_nested_periods(strategy.period)
+    ):
+        raise ValueError(
+            f"{target} has {strategy.period}, which takes precedence over period={period}; leave"
+            " one of the two out"
+        )
+    warn_of_step_count_mismatch(cfg, strategy)
+    if "region_latency_seconds" in cfg.clock and not isinstance(strategy.mixing, InRegions):
+        log.warning(
+            "this method has no regions, so its simulated time does not include the links between"
+            " regions of clock=regions; for a fair comparison raise clock.latency_seconds, or lower"
+            " clock.bandwidth_bytes"
+        )
+
+
+def _build_compressors(cfg: DictConfig, strategy: Strategy) -> dict[str, Any]:
+    """Return the chosen compressors by slot; raise ValueError for one that would do nothing."""
+    compressors = {}
+    # A strategy that makes its link from the chosen one, as gossip does, keeps what it made.
+    for slot in (one for one in ("uplink", "downlink") if one not in cfg.strategy):
+        if getattr(strategy, slot) == Identity():
+            compressors[slot] = instantiate_group(slot, cfg[slot])
+        elif (
+            f"${{{slot}" not in str(cfg.strategy)
+            and instantiate_group(slot, cfg[slot]) != Identity()
+        ):
+            raise ValueError(
+                f"{cfg.strategy._target_} has its own {slot}, so {slot}= would do nothing;"
+                f" leave {slot}=identity, or give the compressor to the strategy"
+            )
+    return compressors
+
+
+def _chain_correction(cfg: DictConfig, original: Correction) -> Correction | None:
+    """Return a strategy's gradient correction chained with `cfg.correction`; None without that."""
+    if (chosen := instantiate_optional(cfg, "correction")) is None:
+        return None
+    # Gradients over all data are those of the loss, so the part that reads them comes first.
+    if original.reads_all_data or original.needs_gradient_exchange:
+        return Chain(original, chosen)
+    parts = Chain(original).parts
+    # Weight decay is part of the loss.
+    decay = [part for part in parts[:1] if isinstance(part, WeightDecay)]
+    return Chain(*decay, chosen, *parts[len(decay) :])
+
+
+def build_personalized_model_trainer(cfg: DictConfig, strategy: Strategy) -> Companion | None:
+    """Build the companion: the component that trains a personalized model for each client.
+
+    `cfg.companion._target_` may return a companion, or a whole strategy whose companion is then
+    used. The personalized models inherit the client optimizer settings of `strategy`, unless
+    `cfg.companion` sets them. Returns None if no companion is configured.
+
+    Raises:
+        ValueError: The `_target_` returns neither a companion nor a strategy that has one.
+    """
+    if (group := cfg.get("companion")) is None:
+        return None
+    inner = unwrap_optimizer(strategy.inner)
+    inherited = {}
+    # In a user-defined option, null keeps the meaning that the user gave it.
+    if is_builtin_target(group._target_):
+        settings = {
+            "momentum": getattr(inner, "momentum", 0.0),
+            "nesterov": getattr(inner, "nesterov", False),
+            "weight_decay": inner.decay_of_loss + decay_of(strategy.correction),
+        }
+        inherited = {
+            key: one for key, one in settings.items() if key in group and group[key] is None
+        }
+    built = instantiate_group("companion", group, _convert_="all", **inherited)
+    companion = built.companion if isinstance(built, Strategy) else built
+    if built is not None and not isinstance(companion, Companion):
+        raise ValueError(
+            f"companion._target_={group._target_} returned {built!r}; it must return a"
+            " fedlocal.slots.Companion, or a strategy that has a companion"
+        )
+    if companion is None or "momentum" not in inherited or isinstance(inner, SGD):
+        return companion
+    optimizer = replace(inner, lr=1.0, buffers="reset") if isinstance(inner, Buffered) else inner
+    if isinstance(inner, Adam) or (
+        is_sgd_or_adam_configured(cfg) and "weight_decay" not in inherited
+    ):
+        # The component has already put its weight decay into its optimizer or its gradient.
+        optimizer = replace(optimizer, weight_decay=cast(Any, companion).inner.weight_decay)
+    return replace(companion, inner=optimizer)
+
+
+def has_explicit_loss(cfg: DictConfig) -> bool:
+    """Return whether `cfg.loss` names a specific loss, rather than the automatic choice."""
+    return cfg.get("loss") is not None and locate_target("loss", cfg.loss._target_) is not loss_for
+
+
+def build_loss(cfg: DictConfig, dataset: Dataset) -> Loss | None:
+    """Build the loss that `cfg.loss` names, or else the default loss for the dataset's targets.
+
+    Returns:
+        A callable (output, target). None if no loss is named and the targets are known only once a
+        batch has been built; the loss is then chosen after a first forward pass of the model.
+
+    Raises:
+        ValueError: The named loss does not take output and target, or does not fit the data.
+    """
+    if not has_explicit_loss(cfg):
+        if isinstance(dataset.x_train, CollatedInputs) or import_custom_forward(cfg):
+            return None
+        sets = (y for y in (dataset.y_train, dataset.y_test, dataset.y_val) if y is not None)
+        if dataset.has_token_targets and any(y.amin() == NO_TOKEN for y in sets):
+            return CrossEntropy(ignore_index=NO_TOKEN, class_dim=-1)
+        return loss_for(dataset.num_classes is not None)
+    loss = build_callable("loss", cfg.loss)
+    try:
+        read_signature(drop_context_argument(loss)).bind(None, None)
+    except TypeError as error:
+        raise ValueError(
+            f"loss._target_={cfg.loss._target_} must be a function (output, target) -> mean over"
+            " the batch, or a class of such functions; calling it with two arguments fails:"
+            f" {error}"
+        ) from error
+    if isinstance(loss, BinaryCrossEntropy) and (dataset.num_classes or 2) != 2:
+        raise ValueError(
+            f"loss=bce is for two classes or for targets in [0, 1], and dataset {dataset.name} has"
+            f" {dataset.num_classes} classes; use loss=cross_entropy"
+        )
+    balanced = isinstance(loss, CrossEntropy) and loss.class_weights == "balanced"
+    if balanced and dataset.here is not None:
+        raise ValueError(
+            "loss.class_weights=balanced needs all labels in one place, but the labels of dataset"
+            f" {dataset.name} stay on the clients' machines; give the weights as a list"
+        )
+    return loss
+
+
+def _build_schedules(cfg: DictConfig) -> dict[str, Component]:
+    """Build the configured schedules of local steps per round and of the learning rates.
+
+    Returns:
+        Keyword arguments for the strategy's function: those of `period`, `lr` and `outer_lr` (the
+        server's learning rate) for which the user chose a schedule.
+
+    Raises:
+        ValueError: The strategy does not take a chosen schedule, or its period is set twice.
+    """
+    hints = get_type_hints(
+        locate_target("strategy", cfg.strategy._target_), format=Format.FORWARDREF
+    )
+    schedules: dict[str, Component] = {}
+    for group, setting, kind in (("period", "period", Period), ("rate", "lr", Rate)):
+        if cfg.get(group) is None:
+            continue
+        if kind not in get_args(hints.get(setting)):
+            raise ValueError(
+                f"the {group} of {cfg.strategy._target_} cannot be chosen: its {setting} is part"
+                f" of the method. Leave {group}= out, or use a strategy that does not fix it, for"
+                " example strategy=local_sgd"
+            )
+        if not OmegaConf.is_interpolation(cfg.strategy, setting) and setting == "period":
+            raise ValueError(
+                f"strategy.period={cfg.strategy.period} would do nothing, because period= takes"
+                " precedence; leave one of the two out"
+            )
+        if group == "rate":
+            schedules[setting] = build_lr_schedule(cfg)
+        else:
+            schedules[setting] = instantiate_group(group, cfg[group], _convert_="all")
+    if cfg.get("outer_rate") is not None:
+        if Rate not in get_args(hints.get("outer_lr")):
+            raise ValueError(
+                f"outer_rate= is a schedule of strategy.outer_lr, which {cfg.strategy._target_}"
+                " does not take; leave outer_rate= out, or use strategy=diloco"
+            )
+        schedules["outer_lr"] = instantiate_group("outer_rate", cfg.outer_rate, _convert_="all")
+    return schedules
+
+
+def nothing(**settings: object) -> None:
+    """Ignore all keyword arguments and return None, which turns an optional component off.
+
+    This is the Hydra `_target_` of options named `none`. It accepts any setting, so that a sweep
+    can apply the same overrides to `none` as to the other options of the group.
+    """

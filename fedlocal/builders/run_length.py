@@ -1,0 +1,254 @@
+"""The length of a configured run, and its learning rate schedule."""
+
+from bisect import bisect_left
+from collections.abc import Collection
+from copy import deepcopy
+from dataclasses import replace
+from math import ceil
+from typing import Any
+
+import numpy as np
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.methods.method import Method
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.rounds.cohorts.cohort import compute_scheduled_steps
+from fedlocal.rounds.goal import COST_FIELDS, is_budget_goal
+from fedlocal.rounds.metrics import LOCAL_LOSS
+from fedlocal.settings.errors import instantiate_group
+from fedlocal.settings.known_keys import SHARED_RATE_KEYS
+from fedlocal.settings.overrides import flatten_unresolved, omit_keys, select_value
+from fedlocal.settings.schedule_horizon import (
+    count_planned_rounds,
+    fit_default_horizon,
+    fit_horizon_to_steps,
+    has_default_interval,
+)
+from fedlocal.settings.type_checks import select_shared_settings
+from fedlocal.slots.inner.base import ConstantRate, Rate
+from fedlocal.slots.inner.lr_schedules import (
+    CosineRate,
+    DecayBySteps,
+    DecayUntilStep,
+    LinearRate,
+    WarmupRate,
+)
+from fedlocal.slots.period import Epochs, Period, period_of
+from fedlocal.slots.period.adaptive import AdaComm, iter_nested_periods
+from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.checks import check_integer
+from fedlocal.utils.files.writing import uses_differential_privacy
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
+
+# Local steps between the evaluations of a run that patience or a budget ends. Every round would
+# make patience stop far too early at a small H.
+_STEPS_PER_EVALUATION = 50
+_SCHEDULE_GROUPS = ("rate", "outer_rate")
+
+
+def fit_run_length(cfg: DictConfig, period: Period) -> None:
+    """Fit `rounds`, and the default horizons of schedules and privacy, to the steps of a run.
+
+    The fitted values are written to `cfg`, so a run stores them.
+
+    Raises:
+        ValueError: A horizon needs the number of rounds, which is not known in advance.
+    """
+    # The clock only takes steps away from the innermost period.
+    *_, period = iter_nested_periods(period)
+    is_known = period.steps_in(1) is not None
+    planned = count_planned_rounds(cfg, period.steps_in) if is_known else cfg.rounds
+    if planned != cfg.rounds and OmegaConf.is_interpolation(cfg, "rounds"):
+        set_rounds(cfg, planned)
+    fit_default_horizon(cfg, period.steps_in)
+    if planned != cfg.rounds:
+        # The stated rounds stay the limit.
+        limit, cfg.rounds = cfg.rounds, planned
+        _pin_references_to_rounds(cfg, (*_SCHEDULE_GROUPS, "privacy"))
+        cfg.rounds = limit
+    if cfg.stop_at_steps and not is_known:
+        fit_horizon_to_steps(cfg)
+        _check_needs_no_rounds(cfg, period)
+
+
+def set_rounds(cfg: DictConfig, rounds: int) -> None:
+    """Replace the rounds that were counted from `steps` and `H`; the period stays as it is."""
+    _pin_references_to_rounds(cfg, ("strategy", "period"))
+    cfg.rounds = rounds
+
+
+def _list_references_to_rounds(cfg: DictConfig, groups: Collection[str]) -> list[str]:
+    settings = flatten_unresolved(cfg).items()
+    return [key for key, one in settings if key.split(".")[0] in groups and "${rounds}" in str(one)]
+
+
+def _pin_references_to_rounds(cfg: DictConfig, groups: Collection[str]) -> None:
+    for key in _list_references_to_rounds(cfg, groups):
+        OmegaConf.update(cfg, key, select_value(cfg, key), merge=False)
+
+
+def _check_needs_no_rounds(cfg: DictConfig, period: Period) -> None:
+    """Raise ValueError if a run that ends at `steps` needs to know its rounds, and cannot."""
+    needs = _list_references_to_rounds(cfg, _SCHEDULE_GROUPS)
+    # `prepare` counts the rounds of whole cohorts from the clients' sizes.
+    is_countable = type(period) is Epochs and period.max_epochs is None and cfg.participation == 1
+    is_countable &= "own" not in cfg.dataset
+    if uses_differential_privacy(cfg) and not is_countable:
+        needs += ["privacy"] * OmegaConf.is_interpolation(cfg, "rounds")
+    if needs:
+        raise ValueError(
+            f"{needs[0]} needs the number of rounds, but with {period} it is not known how many"
+            f" take steps={cfg.steps}; give rounds=N in place of steps"
+            + f", or state {needs[0]}"
+            * (needs[0] != "privacy")
+        )
+
+
+def choose_limits(cfg: DictConfig, method: Strategy | Method) -> tuple[int, int | None]:
+    """Return a run's most rounds, and the local steps that end it; None if the rounds do."""
+    if is_budget_goal(cfg.get("goal")):
+        _warn_of_schedule_under_budget(cfg)
+    if not cfg.stop_at_steps:
+        return cfg.rounds, None
+    is_strategy = isinstance(method, Strategy)
+    period = method.period if is_strategy else period_of(method.period, method.epochs)
+    first = period.steps_in(1)
+    if first and period.steps_in(cfg.rounds) == cfg.rounds * first:
+        if cfg.rounds == ceil(cfg.steps / first) or (is_strategy and method.rounds):
+            return cfg.rounds, None
+    *_, innermost = iter_nested_periods(period)
+    # A private run needs a known number of rounds, which the clock must not raise.
+    is_known = (innermost if uses_differential_privacy(cfg) else period).steps_in(1) is not None
+    is_open = OmegaConf.is_interpolation(cfg, "rounds") and not is_known
+    return max(cfg.steps, cfg.rounds) if is_open else cfg.rounds, cfg.steps
+
+
+def fill_evaluation_interval(cfg: DictConfig, sim: AnySimulation) -> AnySimulation:
+    """Return a run that has a goal with an interval that its limit of rounds does not decide."""
+    # A server builds its run again when it knows the sites' sizes.
+    awaits_sizes = "own" in cfg.dataset and not cfg.dataset.get("sizes")
+    if awaits_sizes or not (has_default_interval(cfg) and sim.goal.is_set):
+        return sim
+    every = 1
+    if sim.goal.target is None or sim.goal.column in (*COST_FIELDS, LOCAL_LOSS):
+        every = _count_first_rounds(sim, _STEPS_PER_EVALUATION)
+    cfg.evaluate.every = every
+    return replace(sim, evaluate=replace(sim.evaluate, every=every))
+
+
+def _count_first_rounds(sim: AnySimulation, steps: int) -> int:
+    """Return the rounds that take a run's first steps; by its first round, if they are unknown."""
+    clients = np.arange(len(sim.clients))
+    if isinstance(sim, MethodSimulation):
+        return ceil(steps / sim.data.count_steps(int(sim.clients.sizes.argmax()), 0, sim.seed))
+    period = sim.strategy.period
+    if period.steps_in(1) is not None:
+        return _count_rounds_for_steps(period, steps)
+    return ceil(steps / compute_scheduled_steps(sim, period.init(), 0, clients).max())
+
+
+def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
+    """Warn if a run that states no length takes other steps than the default of `steps`."""
+    if cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds") or strategy.rounds:
+        return
+    period = strategy.period
+    if period.steps_in(1) is not None:
+        differs = _count_rounds_for_steps(period, cfg.steps) != cfg.rounds
+    else:
+        is_adaptive = any(type(one) is AdaComm for one in iter_nested_periods(period))
+        differs = is_adaptive and cfg.steps > cfg.rounds > 1
+    if differs and not is_budget_goal(cfg.get("goal")):
+        log.warning(
+            "with %s, the %s rounds that steps and H give do not take %s local steps; state steps"
+            " or rounds, and no stop_at_steps", period, cfg.rounds, cfg.steps,
+        )  # fmt: skip
+
+
+def _warn_of_schedule_under_budget(cfg: DictConfig) -> None:
+    """Warn of each learning rate schedule that is planned for the run's limit."""
+    written: Any = OmegaConf.to_container(cfg, resolve=False)
+    for group in _SCHEDULE_GROUPS:
+        if "rounds}" in str(written.get(group)) or OmegaConf.select(cfg, f"{group}.by_steps"):
+            log.warning(
+                "the schedule of %s is planned for %s rounds; if the budget of %s ends the run in"
+                " another round, set the schedule's length yourself",
+                group, cfg.rounds, cfg.goal.metric,
+            )  # fmt: skip
+
+
+def _count_rounds_for_steps(period: Period, steps: int) -> int:
+    steps_in: Any = period.steps_in
+    return bisect_left(range(steps), steps, key=steps_in)
+
+
+def build_lr_schedule(cfg: DictConfig) -> Any:
+    """Build the clients' learning rate schedule, with any warm-up; None if `cfg.rate` is unset.
+
+    Raises:
+        ValueError: The warm-up settings are invalid, or the schedule already includes a warm-up.
+    """
+    group = cfg.get("rate")
+    is_chosen = isinstance(group, DictConfig) and "_target_" in group
+    if not (shared := select_shared_settings("rate", group, SHARED_RATE_KEYS) if is_chosen else {}):
+        return instantiate_group("rate", group, _convert_="all")
+    # A setting may refer to a shared key.
+    OmegaConf.resolve(group := deepcopy(group))
+    rate = instantiate_group("rate", omit_keys(group, shared), _convert_="all")
+    if (decay_steps := shared.get("decay_steps")) is not None:
+        check_integer("rate.decay_steps", decay_steps, 1)
+        rate = _end_decay_at_step(rate, decay_steps)
+    if (
+        warmup := [key for key in shared if key.startswith("warmup_")]
+    ) and "warmup_steps" not in shared:
+        log.warning("rate.%s has no effect without fedlocal's rate.warmup_steps", min(warmup))
+    if not (steps := shared.get("warmup_steps")):
+        return rate
+    check_integer("rate.warmup_steps", steps, 0)
+    if not 0 <= (first := shared.get("warmup_first", 0.0)) <= 1:
+        raise ValueError(f"rate.warmup_first must be a factor in [0, 1], got {first}")
+    if isinstance(rate, WarmupRate):
+        raise ValueError(
+            f"rate.warmup_steps={steps} would add a second warm-up to this schedule; leave"
+            " it out, or use rate=constant or rate=cosine"
+        )
+    if type(rate) is CosineRate or type(rate) is LinearRate:
+        # The decay starts after the warm-up.
+        rate = replace(rate, after=max(rate.after, steps))
+    by_round = shared.get("warmup_by_round", group.get("by_round") is True)
+    return WarmupRate(
+        rate if isinstance(rate, Rate) else ConstantRate(rate), steps, first, by_round
+    )
+
+
+def spread_decay_over_steps(rate: Any, period: Period) -> Any:
+    """Return a schedule whose cosine or linear decay, if any, follows the planned steps."""
+    if type(rate) is WarmupRate:
+        return replace(rate, rate=spread_decay_over_steps(rate.rate, period))
+    if type(rate) in (CosineRate, LinearRate) and period.steps_in(1) is not None:
+        return DecayBySteps(rate, period)
+    return rate
+
+
+def _end_decay_at_step(rate: Any, steps: int) -> Any:
+    """Return a schedule whose cosine or linear decay ends after this many local steps."""
+    if type(rate) is WarmupRate:
+        return replace(rate, rate=_end_decay_at_step(rate.rate, steps))
+    if type(rate) not in (CosineRate, LinearRate):
+        raise ValueError(f"rate.decay_steps needs a cosine or linear decay, got {rate}")
+    return DecayUntilStep(rate, steps)
+
+
+def warn_of_long_warmup(cfg: DictConfig, lr_schedule: object, total_steps: int | None) -> None:
+    """Warn if the learning rate warm-up is longer than the run's local steps."""
+    if (
+        isinstance(lr_schedule, WarmupRate)
+        and total_steps is not None
+        and total_steps < lr_schedule.steps
+    ):
+        key = "rate.warmup_steps" if cfg.rate.get("warmup_steps") else "rate.steps"
+        log.warning(
+            "the learning rate warm-up of %s=%s is longer than the run, which has %s local steps;"
+            " lower %s", key, lr_schedule.steps, total_steps, key,
+        )  # fmt: skip

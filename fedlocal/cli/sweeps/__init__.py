@@ -1,0 +1,1 @@
+"""Sweeps: their jobs, folders, tuning and launchers."""

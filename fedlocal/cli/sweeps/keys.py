@@ -1,0 +1,414 @@
+"""List the jobs of a grid sweep, each with the keys that its options have.
+
+With `strategy=fedavg,fedprox strategy.mu=0.1`, FedAvg's job loses `strategy.mu`.
+"""
+
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from decimal import Decimal
+from functools import cache, partial
+from itertools import product
+from math import ceil, isclose, prod
+
+from hydra.core.override_parser.types import ChoiceSweep, IntervalSweep, Override, RangeSweep
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.cli.failures import COMMAND_WARNINGS
+from fedlocal.cli.libraries import import_libraries_and_freeze_gc
+from fedlocal.cli.sweeps.sweep import Overrides, Sweep
+from fedlocal.settings.composer import compose_run, read_notes
+from fedlocal.settings.errors import COMPOSITION_ERRORS, ConfigError, instantiate_group
+from fedlocal.settings.key_roles import TUNE_KEYS
+from fedlocal.settings.known_keys import is_builtin_target, read_top_level_names
+from fedlocal.settings.option_files import shares_hold_out
+from fedlocal.settings.overrides import (
+    flatten_unresolved,
+    list_overrides,
+    override_key,
+    select_value,
+)
+from fedlocal.settings.per_strategy import (
+    describe_unused_setting,
+    parse_strategy_setting,
+    select_own_overrides,
+)
+from fedlocal.settings.target_lookup import locate_target
+from fedlocal.utils.files.run_layout import STORED_CONF
+from fedlocal.utils.run_warnings import LOG_CATEGORY, silence_warnings
+from fedlocal.utils.spelling import to_stored_spelling
+from fedlocal.utils.text import is_number
+
+# The overrides of a job that decide which keys it has.
+Options = tuple[str, ...]
+# An override of a nested key without a `+` or `~`, as in `model.hidden=8`.
+_NESTED = re.compile(r"(?!hydra\.|per_strategy\.)(\w+@)?\w+(\.\w+)+=")
+_TARGET = re.compile(r"\+{0,2}(\w+)(\.own)?\._target_=")
+_CLIENTS, _METRIC = "evaluate.clients", "goal.metric"
+_CLIENT_ACCURACY = "client_accuracy_mean"
+# The overrides that choose a method, and so whether it is personalized.
+_METHOD_KEYS = (
+    "strategy", "strategy._target_", "companion", "mixing", "experiment", "model.personal",
+    "model.buffers",
+)  # fmt: skip
+
+# Jobs of a sweep. Their list takes about a gigabyte, and the shortest jobs take a day.
+MAX_JOBS = 1_000_000
+# Points of Optuna's grid sampler, which lists all of them and runs only `n_trials`.
+MAX_GRID_POINTS = 100_000_000
+
+
+@dataclass
+class _JobKeys:
+    """The keys of the jobs that share their options, such as `strategy=fedprox model=cnn`.
+
+    Attributes:
+        known: All keys that these jobs have.
+        given: The keys that their overrides set.
+        missing: The keys that the command or the experiment sets, and that they do not have.
+        error: The reason why the jobs cannot be composed, even without the missing keys.
+    """
+
+    known: set[str] = field(default_factory=set)
+    given: set[str] = field(default_factory=set)
+    missing: set[str] = field(default_factory=set)
+    error: Exception | None = None
+
+    def has(self, key: str) -> bool:
+        """Return whether the jobs have a key."""
+        return key not in self.missing and (key in self.given or key in self.known)
+
+
+def list_jobs(sweep: Sweep) -> tuple[list[list[str]], list[str]]:
+    """Return the overrides of all jobs, with their baselines; and messages for the user."""
+    axes = [one for one in sweep.parse_overrides() if one.key_or_group not in TUNE_KEYS]
+    jobs = drop_target_from_builtin_jobs(expand_grid(axes))
+    jobs, notes = _drop_missing_keys(jobs, sweep)
+    if has_baselines := sweep.cfg.get("baselines") is True:
+        # It imports torch.
+        from fedlocal.cli.sweeps.baselines import add_baselines
+
+        jobs = [[one for one in job if one.lower() != "baselines=true"] for job in jobs]
+        jobs, more = add_baselines(jobs, sweep.cfg, sweep.compose_job)
+        notes += more
+    given = dict.fromkeys(one for job in jobs for one in job)
+    jobs = [[*job] for job in dict.fromkeys((*select_own_overrides(job),) for job in jobs)]
+    used = {one for job in jobs for one in job}
+    unused = filter(None, (parse_strategy_setting(one) for one in given if one not in used))
+    warnings = dict.fromkeys(map(describe_unused_setting, unused), LOG_CATEGORY)
+    COMMAND_WARNINGS.extend(warnings)
+    if not has_baselines and shares_hold_out(sweep.folder / STORED_CONF):
+        added = _share_hold_out(jobs, sweep)
+        jobs = [[*job, *added] for job in jobs]
+    return jobs, [*notes, *warnings]
+
+
+def drop_target_from_builtin_jobs(jobs: Sequence[list[str]]) -> list[list[str]]:
+    """Give the `_target_` of a swept group only to its option `own`; return the distinct jobs.
+
+    Otherwise the same object would run under several names.
+
+    Raises:
+        ValueError: No job chooses `own`.
+
+    >>> target = "loss._target_=mine.f"
+    >>> drop_target_from_builtin_jobs([["loss=mse", target], ["loss=own", target]])
+    [['loss=mse'], ['loss=own', 'loss._target_=mine.f']]
+    """
+    overrides = dict.fromkeys(one for job in jobs for one in job)
+    # The choices of `own` that admit each target. A run may have several metrics, as a list.
+    admitted = dict[str, set[str]]()
+    for target, found in ((one, _TARGET.match(one)) for one in overrides):
+        choices = [one for one in overrides if found and one.startswith(f"{found[1]}=")]
+        if found and found[1] in read_top_level_names()[1] and len(choices) > 1:
+            admitted[target] = {one for one in choices if re.search(r"\bown\b", one)}
+            if not admitted[target]:
+                options = ",".join(sorted(one.partition("=")[2] for one in choices))
+                raise ValueError(
+                    f"{target} would replace each of {found[1]}={options}; write"
+                    f" {found[1]}={options},{target.partition('=')[2]}"
+                )
+    routed = (
+        tuple(one for one in job if one not in admitted or not admitted[one].isdisjoint(job))
+        for job in jobs
+    )
+    return [[*job] for job in dict.fromkeys(routed)] if admitted else [*jobs]
+
+
+def _drop_missing_keys(
+    jobs: Sequence[list[str]], sweep: Sweep
+) -> tuple[list[list[str]], list[str]]:
+    """Remove from each job the keys that its options lack; return the distinct jobs, and messages.
+
+    A key that no job has stays, so that composing the jobs reports it.
+
+    Raises:
+        ConfigError: An option has a key under a longer name or another path.
+    """
+    inspect = cache(partial(_inspect_job, sweep))
+    selectors = {*filter(_may_select_option, {one for job in jobs for one in job})}
+    chosen = [tuple(one for one in job if one in selectors) for job in jobs]
+    examples = dict[Options, Options]()
+    # Composing all combinations would delay the first job, so one job stands for each option.
+    firsts = dict[str, Options]()
+    for options, job in zip(chosen, jobs, strict=True):
+        if options not in examples:
+            examples[options] = (*job,)
+            firsts = dict.fromkeys(options, (*job,)) | firsts
+    planned = _list_planned_jobs(sweep)
+    is_plain = len(examples) < 2 and not any(map(_NESTED.match, planned[0]))
+    if is_plain or not any(inspect(job).missing for job in firsts.values()):
+        return [*jobs], []
+    keys = {options: inspect(job) for options, job in examples.items()}
+    lines = dict[str, str]()
+    for key in sorted({key for one in keys.values() for key in one.missing}):
+        lacking = [options for options in keys if key in keys[options].missing]
+        if holders := [options for options in keys if keys[options].has(key)]:
+            names = dict.fromkeys(_name_lacking_option(key, one, holders, keys) for one in lacking)
+            lines[key] = (
+                f"{key} goes only to the options that have it, and not to {', '.join(names)}"
+            )
+            continue
+        # A misspelled option may be the one with the key.
+        for error in filter(None, (one.error for one in keys.values())):
+            raise error
+        owners = (job for job in planned if key in map(override_key, job) and inspect(job).has(key))
+        if key not in map(override_key, list_overrides(sweep.cfg)) and (job := next(owners, None)):
+            replacing = [one for options in lacking for one in options if one not in job]
+            group = key.rpartition("@")[2].partition(".")[0]
+            names = dict.fromkeys([x for x in replacing if override_key(x) == group] or replacing)
+            lines[key] = (
+                f"the experiment's {key} is dropped, because it is no key of {', '.join(names)}"
+            )
+    dropped = {options: one.missing & lines.keys() for options, one in keys.items()}
+    # With its sign, the key of a `+` or `~` is never dropped.
+    routed = dict.fromkeys(
+        tuple(one for one in job if one.partition("=")[0] not in dropped[options])
+        for options, job in zip(chosen, jobs, strict=True)
+    )
+    return [[*job] for job in routed], [*lines.values()]
+
+
+def _may_select_option(override: str) -> bool:
+    """Return whether an override may decide which keys a job has, as `strategy=fedprox` does.
+
+    Since users can add groups, every undotted key with a non-numeric value counts.
+    """
+    key, _, value = override.partition("=")
+    return key.endswith("._target_") or ("." not in key.partition("@")[0] and not is_number(value))
+
+
+def _list_planned_jobs(sweep: Sweep) -> list[Options]:
+    """Return a job for each combination of options in the experiment's own grid."""
+    overrides = sweep.parse_overrides()
+    count = len(overrides) - len(list_overrides(sweep.cfg))
+    typed = {one.key_or_group: one for one in overrides[count:]}
+    axes = list[list[str]]()
+    for one in (*filter(None, [typed.get("experiment")]), *overrides[:count]):
+        values = list_values(one)
+        is_option = any(map(_may_select_option, values))
+        if is_option or one.key_or_group not in typed:
+            axes.append(values if is_option else values[:1])
+    return [*product(*axes)]
+
+
+def _name_lacking_option(
+    key: str, options: Options, holders: Sequence[Options], keys: Mapping[Options, _JobKeys]
+) -> str:
+    """Return the choices by which `options` differ from the nearest of a key's `holders`.
+
+    Raises:
+        ConfigError: They have an unset key with a longer name, as `local_momentum` for `momentum`.
+    """
+    distances = {other: len({*options} - {*other}) for other in holders}
+    least = min(distances.values())
+    nearest = [other for other in holders if distances[other] == least]
+    option = " ".join(one for one in options if one not in nearest[0])
+    shared = set[str].intersection(*(keys[one].known for one in nearest))
+    unset = keys[options].known - shared - keys[options].given - keys[options].missing
+    name = to_stored_spelling(key.rpartition(".")[2])
+    similar = (x for x in unset if not x.endswith("_") and f"_{name}_" in f"_{x.split('.')[-1]}_")
+    if others := " and ".join(sorted(similar)):
+        raise ConfigError(
+            f"{option}: there is no key {key}, but there is {others}, so leaving the key out would"
+            f" make the comparison unequal; set {others} too, or run {option} in a second sweep"
+            " with the same hydra.sweep.dir"
+        )
+    return option
+
+
+def _inspect_job(sweep: Sweep, job: Overrides) -> _JobKeys:
+    """Compose a job to find which keys it has, sets and lacks."""
+    job = select_own_overrides(job)
+    missing = list[str]()
+    try:
+        with silence_warnings():
+            cfg = compose_run([*sweep.loader.places, *job], missing)
+    except COMPOSITION_ERRORS as error:
+        return _JobKeys(error=error)
+    settings = flatten_unresolved(cfg)
+    dropped = [key for key, is_checked in read_notes(cfg.hydra).dropped.items() if is_checked]
+    given = {own.key if (own := parse_strategy_setting(one)) else override_key(one) for one in job}
+    keys = _JobKeys({*settings}, given, {*map(override_key, missing), *dropped})
+    nested = {override_key(one) for one in job if _NESTED.match(one)} | keys.missing
+    launcher = sweep.cfg.hydra.launcher
+    forks = ".fedlocal_" in launcher._target_ and launcher.n_jobs != 1 and sys.platform == "linux"
+    for group in {key.rpartition(".")[0] for key in nested if not key.endswith("_")}:
+        if is_builtin_target(settings.get(f"{group}._target_", "fedlocal.")):
+            continue
+        own = {key for key in nested if key.rpartition(".")[0] == group and not key.endswith("_")}
+        if (accepted := _read_signature_keys(cfg, group, own, forks)) is not None:
+            keys.known |= accepted
+            keys.missing = (keys.missing | own) - accepted
+    return keys
+
+
+def _read_signature_keys(
+    cfg: DictConfig, group: str, given: set[str], forks: bool
+) -> set[str] | None:
+    """Return the dotted keys that a user's `_target_` takes; None if it cannot be imported.
+
+    With `**kwargs`, it takes all that are `given`. If the sweep `forks` its jobs, a child process
+    imports it: otherwise user code that initializes CUDA would keep those jobs from the GPU.
+    """
+    import_libraries_and_freeze_gc()
+    from fedlocal.settings.type_checks import list_accepted_keys
+
+    if forks:
+        from fedlocal.cli.sweeps.processes import run_in_processes
+
+        tasks = [lambda _: _read_signature_keys(cfg, group, given, forks=False)]
+        return run_in_processes(tasks, 1, lambda *_: None, assigns_gpus=False)[0]
+    names = [key.rpartition(".")[2] for key in given]
+    with suppress(*COMPOSITION_ERRORS):
+        accepted = list_accepted_keys(group, OmegaConf.select(cfg, group), names)
+        return {f"{group}.{name}" for name in accepted}
+
+
+def _share_hold_out(jobs: Sequence[Overrides], sweep: Sweep) -> list[str]:
+    """Return the overrides that give all jobs the scoring of their personalized methods, if any.
+
+    Otherwise the methods would train on different numbers of examples, and stop at targets of
+    different metrics. A stated `evaluate.clients` or `goal.metric` stays as it is.
+    """
+    by_method = {
+        tuple(one for one in job if override_key(one).split("/")[0] in _METHOD_KEYS): job
+        for job in reversed(jobs)
+    }
+    configs = map(sweep.compose_job, by_method.values()) if len(by_method) > 1 else ()
+    scores = [_find_scoring(cfg) for cfg in configs if cfg]
+    holds_out, aims = ({one[at] for one in scores} for at in (0, 1))
+    stated = {*map(override_key, {one for job in jobs for one in job})}
+    added = list[str]()
+    if holds_out == {True, None} and not any(key.endswith(_CLIENTS) for key in stated):
+        added.append(f"{_CLIENTS}=true")
+    is_mixed = aims >= {True, False} and (added or holds_out == {True})
+    if is_mixed and not any(key.endswith(_METRIC) for key in stated):
+        added.append(f"{_METRIC}={_CLIENT_ACCURACY}")
+    return added
+
+
+def _find_scoring(cfg: DictConfig) -> tuple[bool | None, bool | None]:
+    """Return whether a job alone would score its clients, and aim at their accuracy.
+
+    The first is None if it would not, and no setting says so; the second without a plain target.
+    """
+    has_companion, suits_clients = _inspect_method(cfg)
+    stated, metric = select_value(cfg, _CLIENTS), select_value(cfg, _METRIC)
+    aims = metric == _CLIENT_ACCURACY if metric else has_companion and not cfg.get("privacy")
+    # Patience never selects on the clients' test examples by default.
+    has_patience = bool(select_value(cfg, "goal.patience"))
+    has_goal = select_value(cfg, "goal.target") is not None and not has_patience
+    return (suits_clients or None) if stated is None else stated, aims if has_goal else None
+
+
+def is_personalized(cfg: DictConfig) -> bool:
+    """Return whether the models of a job are meant for its clients' own examples."""
+    has_parts = select_value(cfg, "model.personal") or cfg.model.buffers == "personal"
+    return bool(has_parts) or _inspect_method(cfg)[1]
+
+
+def _inspect_method(cfg: DictConfig) -> tuple[bool, bool]:
+    """Return whether a job has a companion, and whether it scores its clients by default."""
+    import_libraries_and_freeze_gc()
+    parts = []
+    # The job reports its own error.
+    with suppress(Exception):
+        # Unlike Hydra, it keeps the warnings of an import for the jobs.
+        locate_target("strategy", cfg.strategy._target_)
+        parts = [instantiate_group(key, cfg.get(key)) for key in ("strategy", "mixing")]
+    companion = select_value(cfg, "companion._target_")
+    has_companion = companion is not None and not companion.endswith(".nothing")
+    has_companion |= any(getattr(part, "companion", None) is not None for part in parts)
+    suits_clients = any(getattr(part, "suits_clients", False) for part in parts)
+    return has_companion, has_companion or suits_clients
+
+
+def expand_grid(overrides: Sequence[Override]) -> list[list[str]]:
+    """Return the overrides of each job; a later override of a key replaces an earlier one."""
+    axes = {one.get_key_element(): one for one in overrides}
+    return [[*job] for job in product(*map(list_values, axes.values()))]
+
+
+def list_values(override: Override) -> list[str]:
+    """Return an override for each value of a swept key.
+
+    Raises:
+        ConfigError: There is no value, or no list of them.
+    """
+    key, value = override.get_key_element(), override.value()
+    if not override.is_sweep_override():
+        return [f"{key}={override.get_value_element_as_str()}"]
+    if not override.is_discrete_sweep():
+        raise ConfigError(f"{override.input_line} needs a search, such as hydra/sweeper=optuna")
+    texts = [*override.sweep_string_iterator()]
+    if not texts:
+        raise ConfigError(
+            f"{override.input_line} has no value, so the sweep has no job; a glob matches a"
+            " group's options, also those in hydra.searchpath or --config-dir"
+        )
+    if isinstance(value, RangeSweep) and not isinstance(value.range(), range):
+        # Binary arithmetic would give 0.30000000000000004 for 0.3.
+        start, step = _recover_decimal(value.start or 0.0), Decimal(str(value.step))
+        exact = {str(one): str(float(start + at * step)) for at, one in enumerate(value.range())}
+        texts = [exact[text] for text in texts]
+    return [f"{key}={text}" for text in texts]
+
+
+def _recover_decimal(start: float) -> Decimal:
+    """Return the intended start of a range, which Hydra's `sort` computes in binary arithmetic.
+
+    >>> _recover_decimal(0.35 - 0.1), _recover_decimal(1 / 3)
+    (Decimal('0.25'), Decimal('0.3333333333333333'))
+    """
+    short = float(f"{start:.8g}")
+    return Decimal(str(short if isclose(short, start, rel_tol=1e-13) else start))
+
+
+def check_sweep_size(overrides: Sequence[Override], limit: int = MAX_JOBS) -> None:
+    """Raise ConfigError if the overrides have more combinations than the limit."""
+    counts = {one.get_key_element(): _count_sweep_values(one) for one in overrides}
+    if (total := prod(counts.values())) > limit:
+        factors = " x ".join(f"{count:,} of {key}" for key, count in counts.items() if count > 1)
+        raise ConfigError(
+            f"the sweep has {total:,} combinations ({factors}), and the limit is {limit:,}; give"
+            " fewer values, or sample them with hydra/sweeper=optuna and its default sampler"
+        )
+
+
+def _count_sweep_values(override: Override) -> int:
+    """Return the number of values of an override, without listing those of a range."""
+    value = override.value()
+    if isinstance(value, RangeSweep) and value.step:
+        assert value.start is not None and value.stop is not None
+        count = (value.stop - value.start) / value.step
+        # Rounding keeps 0.3 / 0.1 at three values, and an infinite range is past every limit.
+        return ceil(round(min(max(1, count), 1e18), 6))
+    if isinstance(value, IntervalSweep) and isinstance(value.start, int):
+        # Optuna's grid lists the whole numbers of int(interval(...)).
+        assert value.end is not None
+        return max(1, int(value.end - value.start))
+    # A glob counts as one value: it has no more than a group has options.
+    return len(value.list) if isinstance(value, ChoiceSweep) else 1

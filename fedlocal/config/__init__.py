@@ -1,1 +1,0 @@
-"""Composition of the Hydra configuration, and construction of a run from it."""

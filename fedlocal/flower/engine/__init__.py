@@ -1,0 +1,1 @@
+"""Flower's simulation engine on this machine, which `runtime=flower` starts."""

@@ -1,0 +1,1 @@
+"""Flower's programs on one machine: their apps, folders, processes and logs."""

@@ -1,0 +1,1 @@
+"""The code behind the ClientApp, which trains and evaluates a node's clients."""

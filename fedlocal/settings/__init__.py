@@ -1,0 +1,1 @@
+"""Compose and check the settings of a run with Hydra. Nothing here builds a run."""

@@ -1,0 +1,24 @@
+"""conf/ names its components by their public names, which stay when a module moves."""
+
+import re
+import runpy
+
+import pytest
+from hydra.utils import get_object
+
+from fedlocal.settings.target_lookup import locate_target
+from tests.support.paths import ROOT
+
+
+def test_every_target_that_has_a_public_name_uses_it():
+    names = runpy.run_path(str(ROOT / "docs/contributing/site/public_api.py"))["public_names"]()
+    texts = (path.read_text(encoding="utf-8") for path in (ROOT / "conf").rglob("*.yaml"))
+    targets = {one for text in texts for one in re.findall(r"(?m)^[^#\n]*_target_: ([\w.]+)", text)}
+    assert "fedlocal.Clock" in targets
+    public = {id(get_object(name)) for name in names}
+    assert [one for one in targets - {*names} if id(get_object(one)) in public] == []
+
+
+def test_a_misspelled_public_name_gets_a_suggestion():
+    with pytest.raises(ValueError, match=r"has no Clok \(did you mean Clock"):
+        locate_target("clock", "fedlocal.Clok")
