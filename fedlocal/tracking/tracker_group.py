@@ -1,4 +1,4 @@
-"""Group of trackers whose failures do not stop a run."""
+"""Select a run's trackers, and call them as a group whose failures do not stop the run."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -10,6 +10,8 @@ from fedlocal.rounds.metrics import is_evaluation_due
 from fedlocal.runs.callbacks import Callback, Snapshot
 from fedlocal.runs.callbacks.base import ResourceOwningCallback
 from fedlocal.runs.callbacks.progress_bar import format_round_metrics, format_round_speed
+from fedlocal.tracking.mlflow import MlflowTracker
+from fedlocal.tracking.tensorboard import TensorBoardTracker
 from fedlocal.tracking.tracker import (
     FULL_NAME,
     Service,
@@ -18,9 +20,35 @@ from fedlocal.tracking.tracker import (
     save_tracker_name,
     select_disclosed,
 )
+from fedlocal.tracking.wandb import WandbTracker
+from fedlocal.utils.machine.systems import quote_argument
 from fedlocal.utils.run_warnings import warn
 
 ROUND = "round "
+
+
+def several(
+    use: list[str], wandb: WandbTracker, tensorboard: TensorBoardTracker, mlflow: MlflowTracker
+) -> list[Service]:
+    """Select several experiment trackers for one run: return those named in `use`, each once.
+
+    Args:
+        use: Names of the trackers to use: "wandb", "tensorboard" or "mlflow".
+        wandb: The Weights & Biases tracker.
+        tensorboard: The TensorBoard tracker.
+        mlflow: The MLflow tracker.
+
+    Raises:
+        ValueError: A name is unknown.
+    """
+    known: dict[str, Service] = {"wandb": wandb, "tensorboard": tensorboard, "mlflow": mlflow}
+    unknown = [name for name in use if name not in known]
+    if unknown:
+        raise ValueError(
+            f"tracking.use names {unknown[0]!r}; it must be a list of {', '.join(known)}, for"
+            f" example {quote_argument('tracking.use=[wandb,tensorboard]')}"
+        )
+    return [known[name] for name in dict.fromkeys(use)]
 
 
 class TrackerGroup(Tracker):

@@ -21,7 +21,6 @@ from fedlocal.data.lazy.examples import (
     is_array_dataset,
     open_lazy_dataset,
 )
-from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.own_generators import (
     DatasetGenerators,
     find_rngs_in_attributes,
@@ -54,12 +53,8 @@ def can_stream(dataset: Any) -> bool:
     return is_dataset or is_hf_dataset(dataset)
 
 
-def create_streamed_inputs(
-    examples: LazyExamples, workers: int, allows_nan: bool
-) -> StreamedInputs:
-    """Return a lazy input tensor that reads datasets of (x, y) pairs on demand.
-
-    The targets are held in memory, in the result's `stream.targets`.
+def open_pair_stream(examples: LazyExamples, workers: int, allows_nan: bool) -> ExampleStream:
+    """Return a stream that reads datasets of (x, y) pairs on demand.
 
     Args:
         examples: The concatenated datasets.
@@ -73,8 +68,7 @@ def create_streamed_inputs(
     sets = [_PairDataset(s.name, s.items, collate, s.options, s.generators) for s in examples.sets]
     labels = concat_labels_without_loading([one.items for one in sets], {})
     kind = _NanTolerantStream if allows_nan else ExampleStream
-    stream = kind(LazyExamples(sets), workers, labels, examples.digest_files_and_options())
-    return StreamedInputs.from_stream(stream)
+    return kind(LazyExamples(sets), workers, labels, examples.digest_files_and_options())
 
 
 class _NanTolerantStream(ExampleStream):

@@ -28,8 +28,8 @@ from fedlocal.data.hf_columns import is_hf_dataset
 from fedlocal.data.lazy.collated import CollatedInputs, CollatedStream
 from fedlocal.data.lazy.datasets import (
     can_stream,
-    create_streamed_inputs,
     load_xy_datasets_into_memory,
+    open_pair_stream,
 )
 from fedlocal.data.lazy.examples import (
     LazyDataset,
@@ -37,6 +37,7 @@ from fedlocal.data.lazy.examples import (
     is_array_dataset,
     open_lazy_dataset,
 )
+from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.loader_options import warn_of_unused_options
 from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.data.lazy.stream import (
@@ -236,7 +237,9 @@ class DatasetOpener:
         if may_stack and has_pairs and not is_converted and faulty is None:
             prefetcher.stop()
             try:
-                x = create_streamed_inputs(lazy, workers, allows_nan=self.is_eager)
+                x = StreamedInputs.from_stream(
+                    open_pair_stream(lazy, workers, allows_nan=self.is_eager)
+                )
             except ValueError as error:
                 if is_missing_value_error(error, allows_nan=self.is_eager) and not lazy.loaders:
                     raise
