@@ -68,8 +68,8 @@ def flamby_heart(path: str | Path) -> Dataset:
         *_concat_hospitals(train),
         *_concat_hospitals(test),
         num_classes=2,
-        client_ids=_build_client_ids(train),
-        test_client_ids=_build_client_ids(test),
+        client_ids=_build_hospital_ids(train),
+        test_client_ids=_build_hospital_ids(test),
         client_names=HOSPITALS,
         learnt=(FITTED_STATISTICS,),
         set_aside=("test",),
@@ -126,6 +126,6 @@ def _concat_hospitals(hospitals: tuple[_PatientExamples, ...]) -> tuple[Tensor, 
     return x.float(), y
 
 
-def _build_client_ids(hospitals: tuple[_PatientExamples, ...]) -> NDArray[np.int64]:
+def _build_hospital_ids(hospitals: tuple[_PatientExamples, ...]) -> NDArray[np.int64]:
     """Return the hospital index of each patient, [n]."""
     return np.repeat(np.arange(len(hospitals)), [len(each.y) for each in hospitals])

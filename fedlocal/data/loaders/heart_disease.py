@@ -56,7 +56,7 @@ CATEGORY_LEVELS = {
 ZERO_IS_MISSING_COLUMNS = ("trestbps", "chol")
 REQUIRED_COLUMNS = ("age", "sex", "cp")
 # Taken from training examples; see `Dataset.learnt`.
-FITTED_STATISTICS = ("means, deviations and medians of numbers", "the most frequent levels")
+_FITTED_STATISTICS = ("means, deviations and medians of numbers", "the most frequent levels")
 
 
 def heart_disease(
@@ -142,7 +142,7 @@ def heart_disease(
         client_ids=_build_client_ids(train),
         test_client_ids=_build_client_ids(test),
         client_names=HOSPITALS,
-        learnt=FITTED_STATISTICS if preparation is None else (),
+        learnt=_FITTED_STATISTICS if preparation is None else (),
         set_aside=("test",),
         terms=terms,
     )
