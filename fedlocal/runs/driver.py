@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.rounds.goal import find_budget
-from fedlocal.runs.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
+from fedlocal.runs.callbacks import Callback, Callbacks, StopAtSignal
 from fedlocal.runs.callbacks.base import Snapshot
-from fedlocal.runs.callbacks.checkpoints import RankCheckpoints
+from fedlocal.runs.callbacks.checkpoints import Checkpoints, RankCheckpoints
 from fedlocal.runs.callbacks.progress_checks import (
     DurationEstimator,
     create_progress_checks,
