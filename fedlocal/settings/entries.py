@@ -5,12 +5,14 @@ from typing import Any
 
 from omegaconf import DictConfig
 
-from fedlocal.rounds.evaluations.extra_metrics import ModelMetric
 from fedlocal.settings.target_lookup import build_callable
 
 
 def build_metrics(cfg: DictConfig) -> dict[str, Any]:
     """Return `build_entries` for the metrics."""
+    # It imports torch, which help and completion do not need.
+    from fedlocal.rounds.evaluations.extra_metrics import ModelMetric
+
     metrics = build_entries(cfg, "metrics")
     for name, metric in metrics.items():
         # Binding its keywords has made a decorated function a plain one.

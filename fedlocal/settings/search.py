@@ -22,6 +22,7 @@ from fedlocal.rounds.goal import (
     is_budget_goal,
     is_larger_better,
 )
+from fedlocal.settings.entries import build_metrics
 from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.files.run_layout import SUMMARY
 
@@ -133,9 +134,6 @@ def choose_search_direction(
         mode = cfg.checkpoint.mode if metric else "auto"
     metrics = {}
     if mode == "auto" and cfg.get("metrics"):
-        # Every command imports this file, and few need it.
-        from fedlocal.settings.entries import build_metrics
-
         # Every trial reports why its metrics cannot be built, and asks for an unknown direction.
         with suppress(Exception):
             metrics = build_metrics(cfg)

@@ -67,7 +67,7 @@ def read_tuned_keys(sweep: Sweep) -> list[str]:
         ConfigError: The keys cannot be tuned, or the folder holds a sweep that tunes others.
     """
     overrides = sweep.parse_overrides()
-    swept = [_get_setting_key(str(one.input_line)) for one in overrides if one.is_sweep_override()]
+    swept = [get_setting_key(str(one.input_line)) for one in overrides if one.is_sweep_override()]
     if any(key in swept for key in TUNE_KEYS):
         raise ConfigError(
             "tune and tune_seeds cannot be swept; for several keys, write tune=[lr,H]"
@@ -107,7 +107,7 @@ def list_cells(sweep: Sweep, jobs: Sequence[Overrides], keys: Sequence[str]) -> 
         raise ConfigError(f"{stated[0]} is a tuning seed; the final runs need fresh ones")
     grid = dict[tuple[str, ...], dict[tuple[str, ...], list[Overrides]]]()
     for job in jobs:
-        tuned = tuple(one for one in job if is_under_any_key(_get_setting_key(one), keys))
+        tuned = tuple(one for one in job if is_under_any_key(get_setting_key(one), keys))
         # The length of a baseline follows from the seed of its job.
         derived = (*LENGTH_KEYS, *SCHEDULE_KEYS) * (MATCHED_JOBS in map(override_key, job))
         shared = _drop_keys(job, ["seed", *keys, *derived])
@@ -176,17 +176,17 @@ def _to_validation_metric(key: str, metric: str) -> str:
     return f"validation_{name}"
 
 
-def _get_setting_key(override: str) -> str:
+def get_setting_key(override: str) -> str:
     """Return the key that an override sets, also if it does so for one strategy."""
     setting = parse_strategy_setting(override)
     return to_stored_spelling(setting.key if setting else override_key(override))
 
 
 def _drop_keys(job: Overrides, keys: Sequence[str]) -> list[str]:
-    return [one for one in job if not is_under_any_key(_get_setting_key(one), keys)]
+    return [one for one in job if not is_under_any_key(get_setting_key(one), keys)]
 
 
 def _read_values(overrides: Overrides) -> dict[str, str]:
     """Return the values of some overrides, as a report prints them."""
-    values = {_get_setting_key(one): parse_override(one).value() for one in overrides}
+    values = {get_setting_key(one): parse_override(one).value() for one in overrides}
     return {key: format_setting_value(value) for key, value in values.items()}

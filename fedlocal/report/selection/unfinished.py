@@ -23,7 +23,6 @@ from fedlocal.report.runs import (
 )
 from fedlocal.report.settings import UNFINISHED
 from fedlocal.runs.record.record import load_record
-from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.files.reading import read_text, wrap_parse_errors
 from fedlocal.utils.files.run_layout import METRICS_CSV, ORIGIN, SITES, SUMMARY
 from fedlocal.utils.flat_config import flatten
@@ -114,8 +113,9 @@ def _read_hydra_group_choices(
         if key.startswith(prefix) and value
     }
     if not recorded and (folder / SITES).exists():
-        # It imports torch, which other reports do not need.
+        # These import Hydra and torch, which other reports do not need.
         from fedlocal.settings.compose import compose
+        from fedlocal.settings.errors import ConfigError
 
         # A deployment has no such file. Its app's own options may not be here.
         with suppress(ConfigError), suppress_warnings():
