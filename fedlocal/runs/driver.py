@@ -6,9 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.rounds.goal import find_budget
-from fedlocal.runs.callbacks import Callback, Callbacks, StopAtSignal
-from fedlocal.runs.callbacks.base import Snapshot
-from fedlocal.runs.callbacks.checkpoints import Checkpoints, RankCheckpoints
+from fedlocal.runs.callbacks.base import Callback, Callbacks, Snapshot
+from fedlocal.runs.callbacks.checkpoints import Checkpoints, RankCheckpoints, StopAtSignal
 from fedlocal.runs.callbacks.progress_checks import (
     DurationEstimator,
     create_progress_checks,
