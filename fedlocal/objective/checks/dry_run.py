@@ -298,7 +298,8 @@ def copy_model_sharing_frozen(
     except (RuntimeError, TypeError) as error:
         name = _find_non_leaf_attribute(model)
         if name is None:
-            raise ValueError(f"the model cannot be copied: {_get_first_line(error)}") from error
+            first_line = (str(error).splitlines() or [""])[0]
+            raise ValueError(f"the model cannot be copied: {first_line}") from error
         raise ValueError(
             f"the model cannot be copied with the attribute {name}, which was computed from its"
             " parameters: remove the attribute, or detach it; torch.nn.utils.parametrizations has a"
@@ -334,12 +335,9 @@ def translate_user_errors(
             for at, n in frames
             if at.f_code is code
         ]
-        reason = "".join(lines[:1]) + kind + _get_first_line(error)
+        first_line = (str(error).splitlines() or [""])[0]
+        reason = "".join(lines[:1]) + kind + first_line
         raise ValueError(f"{message_prefix}: {reason}{get_advice(reason)}") from error
-
-
-def _get_first_line(error: BaseException) -> str:
-    return (str(error).splitlines() or [""])[0]
 
 
 def compute_gradient_check_batch_limit(batch_size: int) -> int:

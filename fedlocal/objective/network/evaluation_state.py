@@ -147,7 +147,8 @@ def check_eval_keeps_frozen_weights(model: nn.Module) -> None:
     with FrozenParameterGuard(trial) as barrier:
         trial.train()
         for parameter in (one for one in trial.parameters() if one.requires_grad):
-            parameter += _PERTURBATION
+            # Untrained adapters are zero, so merging them would change nothing.
+            parameter += 0.02
         trial.eval()
     for name, parameter in frozen.items():
         is_replaced = copies[name].data_ptr() != parameter.data_ptr()
