@@ -83,7 +83,9 @@ def generate_node_key_pair() -> tuple[bytes, bytes]:
     """Return a new private key and its public key, in the OpenSSH format that Flower reads."""
     key = ec.generate_private_key(ec.SECP384R1())
     private = key.private_bytes(
-        _PEM, serialization.PrivateFormat.OpenSSH, serialization.NoEncryption()
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.OpenSSH,
+        serialization.NoEncryption(),
     )
     return private, derive_public_key(private)
 
@@ -101,7 +103,7 @@ def derive_public_key(private_key: bytes) -> bytes:
         ValueError: Not an OpenSSH private key on a NIST curve, or one with a pass phrase.
     """
     try:
-        key = ssh.load_ssh_private_key(private_key, password=None)
+        key = serialization.load_ssh_private_key(private_key, password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise ValueError(f"not an OpenSSH private key without pass phrase ({error})") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from fedlocal.flower.deploy import certificates, folders
+from fedlocal.flower.deploy.certificates import derive_public_key
 from fedlocal.flower.deploy.machine_settings import (
     KEYS,
     ConfigValue,
@@ -90,7 +91,7 @@ def check_node_key(folder: Path) -> str:
     """Check that the node's folder has a usable private key; return a status line for display."""
     file = require_file(folder / folders.NODE_KEY)
     try:
-        certificates.derive_public_key(file.read_bytes())
+        derive_public_key(file.read_bytes())
     except ValueError as error:
         raise ValueError(f"{file}: {error}; copy the node's folder again") from error
     return "on a NIST curve"

@@ -8,14 +8,18 @@ read would also stay, and be given to the next task. This module uses undocument
 from collections.abc import Callable
 from typing import Any
 
-from flwr.app import Error, Message
-from flwr.supernode import start_client_internal
-
 from fedlocal.flower.host.wire_numbers import ErrorCode
 
 
 def patch_crashed_tasks() -> None:
-    """Patch Flower's SuperNode in this process; it handles one message at a time."""
+    """Make the SuperNode answer with an error if the process of its task ends without a reply.
+
+    Flower sends nothing, so the server would wait until its timeout. A message that the process has
+    not read would also stay, and be given to the next task. A node handles one message at a time.
+    """
+    from flwr.app import Error, Message
+    from flwr.supernode import start_client_internal
+
     node: Any = start_client_internal
     pull = node._pull_and_store_message
     push = node._push_messages

@@ -18,6 +18,7 @@ import tomli_w
 
 from fedlocal.flower.deploy import certificates
 from fedlocal.flower.deploy.allow.rules import format_default_rules
+from fedlocal.flower.deploy.certificates import generate_node_key_pair
 from fedlocal.flower.deploy.constraints import CONSTRAINTS, format_pip_constraints
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
@@ -131,7 +132,7 @@ def _create_node_folder(folder: Path, name: str, ca: bytes, settings: NodeSettin
     """
     node = folder / NODES / name
     create_private_folder(node)
-    private, public = certificates.generate_node_key_pair()
+    private, public = generate_node_key_pair()
     _write_file(node / CA_CERT, ca)
     _write_file(node / NODE_KEY, private, secret=True)
     _write_file(folder / SUPERLINK / NODES / f"{name}.pub", public)

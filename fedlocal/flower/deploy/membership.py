@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from fedlocal.flower.deploy import certificates, folders
+from fedlocal.flower.deploy.certificates import generate_node_key_pair
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     REQUEST,
@@ -58,7 +59,7 @@ def create_site_with_join_request(folder: Path, name: str) -> str:
                 f"{file} exists, and nothing is overwritten; give a new folder. To replace a key,"
                 f" also give --name, and then copy {NODE_SETTINGS} with the site's rules there"
             )
-    private, public = certificates.generate_node_key_pair()
+    private, public = generate_node_key_pair()
     if folder.is_dir():
         # The folder may hold a project whose other files belong in git.
         with (folder / folders.GITIGNORE).open("a", encoding="utf-8", newline="") as ignored:

@@ -4,10 +4,16 @@ from argparse import Namespace
 from contextlib import suppress
 from pathlib import Path
 
-from fedlocal.flower.deploy import membership
 from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.constraints import CONSTRAINTS
 from fedlocal.flower.deploy.machine_settings import REQUEST
+from fedlocal.flower.deploy.membership import (
+    admit_sites,
+    create_site_with_join_request,
+    install_trusted_roster,
+    read_revoked_keys,
+    revoke_sites,
+)
 from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions
 from fedlocal.flower.protocol.roster import (
     MIN_MASKED_SITES,
@@ -24,7 +30,7 @@ def run_join_request_command(options: Namespace) -> int:
     """Run `fedlocal-deploy request`: create a site's folder, key and request to join."""
     folder: Path = options.folder
     name = options.name or folder.resolve().name
-    key = membership.create_site_with_join_request(folder, name)
+    key = create_site_with_join_request(folder, name)
     print(f"site {name} has the key {compute_fingerprint(key)}")
     print(
         escape_control_characters(
@@ -36,13 +42,13 @@ def run_join_request_command(options: Namespace) -> int:
 
 def run_admit_command(options: Namespace) -> int:
     """Run `fedlocal-deploy admit`: add sites to the deployment, and print the new list of sites."""
-    roster = membership.admit_sites(options.superlink, options.requests)
+    roster = admit_sites(options.superlink, options.requests)
     return _print_and_apply_roster(options.superlink, roster)
 
 
 def run_revoke_command(options: Namespace) -> int:
     """Run `fedlocal-deploy revoke`: remove sites from the deployment, and list the others."""
-    roster = membership.revoke_sites(options.superlink, options.names)
+    roster = revoke_sites(options.superlink, options.names)
     print(f"revoked: {', '.join(options.names)}")
     return _print_and_apply_roster(options.superlink, roster)
 
@@ -60,7 +66,7 @@ def run_pin_roster_command(options: Namespace) -> int:
     # Pinning also replaces a damaged roster.
     with suppress(OSError, ValueError):
         previous = load_roster(options.folder / ROSTER)
-    roster = membership.install_trusted_roster(options.folder, options.roster)
+    roster = install_trusted_roster(options.folder, options.roster)
     _print_roster_fingerprints(roster)
     if previous is not None:
         for change, one, other in (("added", roster, previous), ("removed", previous, roster)):
@@ -93,9 +99,7 @@ def _print_and_apply_roster(superlink_folder: Path, roster: Roster) -> int:
 
         admitted = [ssh_to_pem(key.encode()) for key in roster.keys.values()]
         try:
-            ControlApi(superlink_folder).update_nodes(
-                admitted, membership.read_revoked_keys(superlink_folder)
-            )
+            ControlApi(superlink_folder).update_nodes(admitted, read_revoked_keys(superlink_folder))
         except ConnectionError as error:
             raise ConnectionError(f"{error}; restart it, so that it applies the roster") from error
     else:

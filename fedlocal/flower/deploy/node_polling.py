@@ -10,8 +10,6 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
-from flwr.supernode import start_client_internal
-
 from fedlocal.flower.host.polling import choose_poll_interval
 
 # A poll for a message is a request to the SuperLink, while a reply is in the node's own memory.
@@ -20,7 +18,13 @@ _MIN_REPLY_SECONDS = 0.02
 
 
 def patch_node_polling(on_task: Callable[[], None]) -> None:
-    """Shorten the pauses of Flower's SuperNode, and call `on_task` when it has stored a task."""
+    """Make the SuperNode poll quickly after activity, and back off to Flower's own pauses.
+
+    Flower's node sleeps for 3 s between two polls for a message, and for 0.5 s between two looks
+    for its app's reply. `on_task` is called whenever the node has stored a task.
+    """
+    from flwr.supernode import start_client_internal
+
     node: Any = start_client_internal
     pacer = _Pacer(node._pull_and_store_message, node.time.sleep, on_task)
     node._pull_and_store_message = pacer.pull_message

@@ -17,7 +17,6 @@ not notice its absence, and would keep waiting for the reply of the killed node.
 import argparse
 import asyncio
 import os
-import runpy
 import socket
 import ssl
 import sys
@@ -36,6 +35,7 @@ import uvicorn
 
 from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.folders import list_public_key_files
+from fedlocal.flower.deploy.proxy import restrict_remote_api_access
 from fedlocal.flower.host.message_memory import start_garbage_collector_thread
 
 Scope = MutableMapping[str, Any]
@@ -89,14 +89,12 @@ def main() -> None:
     start_garbage_collector_thread(reuse=True)
     server = _parse_superlink_flags(flags)
     url = f"http{'s' if server.ssl_certfile else ''}://{_LOOPBACK}:{server.port}"
-    definitions = runpy.run_path(str(Path(__file__).with_name("proxy.py")))
-    proxy = definitions["restrict_remote_api_access"]
     host, _, port = address.rpartition(":")
     while not _is_listening(server.port):
         time.sleep(0.05)
     folder = Path(server.database or "").parent
     uvicorn.run(
-        proxy(
+        restrict_remote_api_access(
             create_forwarding_app(create_upstream_client(url, server.ssl_ca_certfile), folder),
             allow_remote_control=state == "open",
         ),

@@ -6,16 +6,18 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from math import isfinite
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy.certificates import ssh_to_pem
-from fedlocal.flower.deploy.control_api import ControlApi
 from fedlocal.flower.deploy.node_status import find_superlink, format_restart_advice
 from fedlocal.flower.deploy.submissions import Submission, load_submissions
 from fedlocal.flower.protocol.sites import load_site_activity, load_sites
 from fedlocal.migrations import read_stored
 from fedlocal.utils.files.run_layout import METRICS_CSV, ORIGIN
+
+if TYPE_CHECKING:
+    from fedlocal.flower.deploy.control_api import ControlApi
 
 # Endings of the names of the metrics that the text shows; the JSON has all.
 SHOWN_METRIC_SUFFIXES = (

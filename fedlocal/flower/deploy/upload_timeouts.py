@@ -13,9 +13,6 @@ from threading import Lock
 from time import monotonic
 from typing import Any
 
-import httpx
-from flwr.supernode.fleet_http_client import FleetHttpClient
-
 # Flower's chunks have 5 MiB, and take 84 s at 0.5 Mbit/s.
 # Time to write a body, and again to wait for the answer while the link's buffers drain. The sum
 # stays below the 305 s after which the SuperLink refuses a request's signature and the node exits.
@@ -31,15 +28,18 @@ _TOO_SLOW = (
 
 
 def patch_upload_timeouts() -> None:
-    """Patch Flower in this process, so that a SuperNode's large requests get `UPLOAD_SECONDS`.
+    """Give a SuperNode on a slow link `UPLOAD_SECONDS` to upload each chunk of its reply.
 
-    They also take turns. Flower sends two at once, of which one may get little of a full link, and
-    the SuperLink drops an upload after 180 s without a whole chunk.
+    With TLS, Flower's timeout of 30 s covers the whole body of a request, and the node then sends
+    the body again. The chunks also take turns. Flower sends two at once, of which one may get
+    little of a full link, and the SuperLink drops an upload after 180 s without a whole chunk.
     """
+    from flwr.supernode.fleet_http_client import FleetHttpClient
+
     send = FleetHttpClient._send
     uplink = _Uplink()
 
-    def send_with_timeouts(self: FleetHttpClient, context: Any, **options: Any) -> httpx.Response:
+    def send_with_timeouts(self: FleetHttpClient, context: Any, **options: Any) -> Any:
         extensions = context.request.extensions
         # An upload may reuse the connection of any earlier request.
         extensions["trace"] = _limit_unacknowledged_time
@@ -61,8 +61,10 @@ class _Uplink:
         self._lock = Lock()
         self._abandoned_replies = 0
 
-    def send_chunk(self, send: Callable[[], httpx.Response]) -> httpx.Response:
+    def send_chunk[Response](self, send: Callable[[], Response]) -> Response:
         """Call `send`; raise RuntimeError, which Flower does not retry, to abandon the reply."""
+        import httpx
+
         abandoned_before = self._abandoned_replies
         with self._lock:
             if self._abandoned_replies != abandoned_before:

@@ -7,11 +7,12 @@ commands.
 from collections.abc import Iterator
 from contextlib import contextmanager
 from threading import RLock
-
-from flwr.app import Message
-from flwr.supercore.task_identity import TaskIdentity
+from typing import TYPE_CHECKING
 
 from fedlocal.flower.host.wire_numbers import SUPERLINK_NODE_ID
+
+if TYPE_CHECKING:
+    from flwr.app import Message
 
 # Flower has one identity per process, so a run in another thread waits for its turn.
 _IDENTITY_LOCK = RLock()
@@ -26,28 +27,26 @@ def use_server_identity(run_id: int) -> Iterator[None]:
     which this function sets and restores. Blocks may be nested. A ClientApp does not need this,
     because a reply takes these ids from the message that it answers.
     """
-    with _IDENTITY_LOCK:
-        before = [_get_identity_field(name) for name in _IDENTITY_FIELDS]
+    from flwr.supercore.task_identity import TaskIdentity
+
+    def get_field(name: str) -> int | None:
         try:
-            _set_identity(run_id, 1, SUPERLINK_NODE_ID)
+            return getattr(TaskIdentity, name)
+        except RuntimeError:
+            # It was never set.
+            return None
+
+    def set_identity(*identity: int | None) -> None:
+        for name, value in zip(_IDENTITY_FIELDS, identity, strict=True):
+            setattr(TaskIdentity, name, value)
+
+    with _IDENTITY_LOCK:
+        before = [get_field(name) for name in _IDENTITY_FIELDS]
+        try:
+            set_identity(run_id, 1, SUPERLINK_NODE_ID)
             yield
         finally:
-            _set_identity(*before)
-
-
-def _get_identity_field(name: str) -> int | None:
-    """Return an attribute of Flower's `TaskIdentity`; None if it was never set."""
-    try:
-        return getattr(TaskIdentity, name)
-    except RuntimeError:
-        # It was never set.
-        return None
-
-
-def _set_identity(*identity: int | None) -> None:
-    """Set the run id, task id and node id of Flower's process-wide `TaskIdentity`."""
-    for name, value in zip(_IDENTITY_FIELDS, identity, strict=True):
-        setattr(TaskIdentity, name, value)
+            set_identity(*before)
 
 
 def set_id_from_content(message: Message) -> Message:

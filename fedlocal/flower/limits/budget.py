@@ -47,7 +47,7 @@ class RemainingBudget(NamedTuple):
 
     def count_steps(self, noise: float, rate: float) -> int:
         """Return how many more DP-SGD steps fit, at this noise multiplier and sampling rate."""
-        cost = _compute_step_rdp_cost(self.order, noise, rate)
+        cost = compute_step_rdp_cost(self.order, noise, rate)
         return int(min(max(self.divergence, 0) / cost, _MAX_STEPS))
 
     def find_min_noise(self, sampling_rate: float, steps: int) -> float:
@@ -77,7 +77,7 @@ def charge_privacy_budget(
     folder = Path(limits.folder)
     with _decline_on_file_error(), _lock_folder(folder) as descriptor:
         record = _load_budget_record(limits)
-        cost = steps * _compute_step_rdp_cost(record["order"], noise_multiplier, sampling_rate)
+        cost = steps * compute_step_rdp_cost(record["order"], noise_multiplier, sampling_rate)
         epsilon_before = _compute_epsilon(record, limits, 0)
         epsilon_after = _compute_epsilon(record, limits, cost)
         if not (cost > 0 and epsilon_after <= limits.epsilon):
@@ -140,7 +140,7 @@ def choose_renyi_order(epsilon: float, delta: float) -> int:
     return int(accountant.get_epsilon_and_optimal_order(delta)[1])
 
 
-def _compute_step_rdp_cost(order: int, noise_multiplier: float, sampling_rate: float) -> float:
+def compute_step_rdp_cost(order: int, noise_multiplier: float, sampling_rate: float) -> float:
     """Return the Rényi DP cost of one DP-SGD step with Poisson sampling, at this Rényi order.
 
     If rounding errors give a cost that is not positive, the result is infinity, so that no step is

@@ -10,7 +10,7 @@ from flwr.app import ConfigRecord, RecordDict
 from fedlocal.flower.node.node import Node
 from fedlocal.rounds.client.trace_status import TraceStatus, describe_faulty_trace_rounds
 
-_EAGER = "eager"
+EAGER = "eager"
 
 
 def add_eager_fallback_flag(content: RecordDict, status: TraceStatus) -> None:
@@ -20,7 +20,7 @@ def add_eager_fallback_flag(content: RecordDict, status: TraceStatus) -> None:
     flag holds the first round that a faulty trace may have affected, or 0.
     """
     if status.reason:
-        content[_EAGER] = ConfigRecord(
+        content[EAGER] = ConfigRecord(
             {"affected": status.affected_rounds[0] if status.affected_rounds else 0}
         )
 
@@ -32,7 +32,7 @@ def flag_eager_fallback_in_reply(node: Node, request: RecordDict, reply: RecordD
     privacy or secure aggregation, where it could reveal something about the site's data.
     """
     is_private = node.sim.account is not None or node.sim.objective.private is not None
-    if not (_EAGER in request or node.is_masked or is_private):
+    if not (EAGER in request or node.is_masked or is_private):
         add_eager_fallback_flag(reply, node.sim.tracing)
 
 
@@ -42,7 +42,7 @@ def adopt_server_trace_status(node: Node, request: RecordDict, round_number: int
     Traced steps replay a recorded graph of the training step; eager steps run the Python code. If
     the request says that tracing has stopped in the run, this node switches to eager steps too.
     """
-    server_reason = "a node has stopped tracing" if _EAGER in request else ""
+    server_reason = "a node has stopped tracing" if EAGER in request else ""
     node.sim.tracing.begin_round(round_number, round_number == node.sim.rounds, server_reason)
 
 
@@ -51,7 +51,7 @@ def adopt_node_eager_fallback(status: TraceStatus, reply: RecordDict, site: str)
 
     Traced steps replay a recorded graph of the training step; eager steps run the Python code.
     """
-    if (record := reply.config_records.get(_EAGER)) is not None:
+    if (record := reply.config_records.get(EAGER)) is not None:
         first = record.get("affected")
         number = status.round_number
         affected = range(first, number + 1) if isinstance(first, int) and first > 0 else range(0)
