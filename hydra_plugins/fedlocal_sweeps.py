@@ -54,7 +54,7 @@ class LocalLauncher(BasicLauncher):
         self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int
     ) -> Sequence[JobReturn]:
         """Run the jobs, in up to `n_jobs` processes, and return their results in order."""
-        from fedlocal.cli.libraries import import_libraries_and_freeze_gc
+        from fedlocal.cli.hydra_job import import_libraries_and_freeze_gc
 
         import_libraries_and_freeze_gc()
         from fedlocal.builders.data import cache_datasets_across_jobs

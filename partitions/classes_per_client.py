@@ -9,13 +9,13 @@ import logging
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ._grouping import (
+from ._assignment import (
     assign_by_class_counts,
     encode_and_count_classes,
+    enforce_min_size,
     split_evenly,
     split_evenly_with_caps,
 )
-from ._repair import enforce_min_size
 from ._validation import check_arguments, check_at_least
 from .partition import IntArray, Partition
 from .statistics import label_histogram

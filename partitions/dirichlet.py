@@ -12,13 +12,13 @@ the paper does not mention it, and NIID-Bench, MOON, FedNova and PFLlib use the 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ._grouping import (
+from ._assignment import (
     assign_by_class_counts,
     draw_dirichlet_shares,
     encode_and_count_classes,
+    enforce_min_size,
     split_proportionally,
 )
-from ._repair import enforce_min_size
 from ._validation import check_alpha, check_arguments, check_at_least
 from .partition import IntArray, Partition
 

@@ -8,13 +8,13 @@ alpha divided by the number of classes for the same split of balanced classes.
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ._grouping import (
+from ._assignment import (
     assign_by_class_counts,
     draw_dirichlet_shares,
     encode_and_count_classes,
+    enforce_min_size,
     split_evenly,
 )
-from ._repair import enforce_min_size
 from ._validation import check_alpha, check_arguments
 from .partition import IntArray, Partition
 

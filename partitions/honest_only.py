@@ -9,10 +9,9 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._redundancy import get_redundancy, set_redundancy
 from ._validation import check_arguments, check_at_least
 from .iid import iid
-from .partition import Partition
+from .partition import Partition, get_redundancy, set_redundancy
 
 
 def honest_only(

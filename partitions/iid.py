@@ -5,8 +5,7 @@ Every client holds a uniformly random subset of the data, so clients differ only
 
 from numpy.typing import ArrayLike
 
-from ._grouping import assign_by_client_sizes, split_evenly
-from ._repair import enforce_min_size
+from ._assignment import assign_by_client_sizes, enforce_min_size, split_evenly
 from ._validation import check_arguments
 from .partition import Partition
 

@@ -7,8 +7,7 @@ client holds exactly one class.
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._grouping import build_client_ids, split_evenly
-from ._repair import enforce_min_size
+from ._assignment import build_client_ids, enforce_min_size, split_evenly
 from ._validation import check_arguments
 from .partition import Partition
 

@@ -9,7 +9,7 @@ import heapq
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._grouping import build_client_ids, count_value_occurrences, iter_block_slices
+from ._assignment import build_client_ids, count_value_occurrences, iter_block_slices
 from ._validation import check_arguments, check_at_least
 from .partition import IntArray, Partition
 

@@ -7,8 +7,7 @@ with `self_balancing` draws other splits of the same kind.
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._grouping import build_client_ids, encode_and_count_classes
-from ._repair import enforce_min_size
+from ._assignment import build_client_ids, encode_and_count_classes, enforce_min_size
 from ._validation import check_alpha, check_arguments
 from .partition import Partition
 

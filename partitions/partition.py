@@ -2,6 +2,11 @@
 
 Mini-batches are drawn from each group in proportion to its size. So a client that also stores a
 neighbor's chunk has both in every mini-batch.
+
+Keep the redundant fraction mu with the chunks of a partition.
+
+The cap on a client's batch depends on mu. The chunks alone do not determine it, since no client
+copies more than all examples.
 """
 
 from __future__ import annotations
@@ -221,3 +226,23 @@ def _merge_client_chunks(client_chunks: tuple[tuple[IntArray, ...], ...]) -> Ite
             mask[current_chunks[key]] = True
         previous_chunks = current_chunks
         yield np.flatnonzero(mask)
+
+
+class _RedundantChunks(tuple[tuple[IntArray, ...], ...]):
+    """The chunks of all clients; `fedlocal.Clients` reads their `mu`."""
+
+    mu: float
+
+
+def get_redundancy(partition: Partition) -> float | None:
+    """Return the mu for which the partition was built, or None if it is unknown."""
+    return getattr(partition.chunks, "mu", None)
+
+
+def set_redundancy(partition: Partition, mu: float | None) -> Partition:
+    """Store a positive `mu` in a new partition, and return that partition."""
+    if mu:
+        chunks = _RedundantChunks(partition.chunks)
+        chunks.mu = float(mu)
+        partition.chunks = chunks
+    return partition

@@ -5,8 +5,12 @@ import math
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ._grouping import assign_by_client_sizes, draw_dirichlet_shares, split_proportionally
-from ._repair import enforce_min_size
+from ._assignment import (
+    assign_by_client_sizes,
+    draw_dirichlet_shares,
+    enforce_min_size,
+    split_proportionally,
+)
 from ._validation import check_alpha, check_arguments
 from .partition import Partition
 

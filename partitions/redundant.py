@@ -23,11 +23,10 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._grouping import split_evenly_with_caps
-from ._redundancy import set_redundancy
+from ._assignment import split_evenly_with_caps
 from ._validation import check_at_least
 from .iid import iid
-from .partition import IntArray, Partition
+from .partition import IntArray, Partition, set_redundancy
 
 
 def redundant(

@@ -6,8 +6,7 @@ With two shards a client holds at most two intervals of the sorted data, hence a
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._grouping import build_client_ids, split_evenly
-from ._repair import enforce_min_size
+from ._assignment import build_client_ids, enforce_min_size, split_evenly
 from ._validation import check_arguments, check_at_least
 from .partition import Partition
 

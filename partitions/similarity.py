@@ -6,8 +6,13 @@ At 0 this is `label_blocks`, at 1 it is `iid`; in between heterogeneity decrease
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._grouping import build_client_ids, draw_permutation, encode_and_count_classes, split_evenly
-from ._repair import enforce_min_size
+from ._assignment import (
+    build_client_ids,
+    draw_permutation,
+    encode_and_count_classes,
+    enforce_min_size,
+    split_evenly,
+)
 from ._validation import check_arguments
 from .partition import Partition
 

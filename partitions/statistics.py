@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ._grouping import BLOCK, count_value_occurrences, iter_block_slices
+from ._assignment import BLOCK, count_value_occurrences, iter_block_slices
 from .partition import IntArray, Partition
 
 # Examples per matrix product; counts of that size are exact in float32, which is fast.

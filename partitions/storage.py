@@ -11,8 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._redundancy import get_redundancy, set_redundancy
-from .partition import IntArray, Partition
+from .partition import IntArray, Partition, get_redundancy, set_redundancy
 from .statistics import (
     compute_histogram_distances,
     label_histogram,

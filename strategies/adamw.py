@@ -23,7 +23,7 @@ from dataclasses import replace
 from fedlocal.slots import Rate
 from fedlocal.slots.inner.adamw import AdamW, DecayedParameters, restrict_weight_decay
 from fedlocal.slots.inner.sgd import reject_unsupported_options
-from fedlocal.slots.mixing.gradient_step import GradientStep
+from fedlocal.slots.mixing.server_steps import GradientStep
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
 

@@ -26,10 +26,10 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Compressor, OptionalField, Rate, Round
-from fedlocal.slots.capabilities import LocalRound
 from fedlocal.slots.compress import ScaledSign
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph, check_graph
+from fedlocal.slots.mixing.base import LocalRound
 from fedlocal.slots.mixing.gossip import build_gossip_compressor
 from fedlocal.slots.mixing.graph import GraphLike, compute_gossip_update
 from fedlocal.slots.mixing.on_graph import (

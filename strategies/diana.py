@@ -24,7 +24,7 @@ from fedlocal.slots import Compressor, Rate
 from fedlocal.slots.compress import QSGD
 from fedlocal.slots.compress.shifted import Shifted, unwrap_and_require_unbiased
 from fedlocal.slots.inner import sgd
-from fedlocal.slots.mixing.shifted_mean import ShiftedMean
+from fedlocal.slots.mixing.server_steps import ShiftedMean
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
 

@@ -28,7 +28,7 @@ from fedlocal.slots.compress.shifted import (
     strip_error_feedback,
 )
 from fedlocal.slots.inner import sgd
-from fedlocal.slots.mixing.shifted_mean import ShiftedMean
+from fedlocal.slots.mixing.server_steps import ShiftedMean
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
 

@@ -16,7 +16,7 @@ from typing import Literal
 from torch import Tensor
 
 from fedlocal.slots import Guarantee, Mixing, Period, Rate, Round, Timing
-from fedlocal.slots.correction.penalties import Proximal
+from fedlocal.slots.correction.regularizers import Proximal
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy

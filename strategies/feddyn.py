@@ -29,14 +29,14 @@ from torch import Tensor
 
 from fedlocal.slots import Correction, Guarantee, OuterOptimiser, Period, Rate, Round, View
 from fedlocal.slots.capabilities import Elementwise
-from fedlocal.slots.inner import sgd
-from fedlocal.slots.period import period_of
-from fedlocal.slots.stability import (
+from fedlocal.slots.compress.stable_rate import (
     HasInstabilities,
     Instability,
     adds_large_noise,
     delays_updates,
 )
+from fedlocal.slots.inner import sgd
+from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import Tree

@@ -27,7 +27,7 @@ from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, View
 from fedlocal.slots.correction import SharpnessAware, with_decay
-from fedlocal.slots.correction.sharpness import compute_perturbed_gradient, normalize_vector
+from fedlocal.slots.correction.regularizers import compute_perturbed_gradient, normalize_vector
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of

@@ -34,7 +34,7 @@ from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round
 from fedlocal.slots.capabilities import Elementwise
-from fedlocal.slots.correction.penalties import Proximal
+from fedlocal.slots.correction.regularizers import Proximal
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.outer import SlowMomentum

@@ -15,7 +15,7 @@ mean. The momentum buffer starts every round at zero, as in `fedavg`.
 """
 
 from fedlocal.slots import Period, Rate
-from fedlocal.slots.correction.penalties import Proximal
+from fedlocal.slots.correction.regularizers import Proximal
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of

@@ -25,7 +25,7 @@ from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round, View
 from fedlocal.slots.correction import Chain, SharpnessAware, with_decay
-from fedlocal.slots.correction.sharpness import compute_perturbed_gradient, normalize_vector
+from fedlocal.slots.correction.regularizers import compute_perturbed_gradient, normalize_vector
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.base import add_weight_decay
 from fedlocal.slots.period import period_of

@@ -23,11 +23,11 @@ from torch import Tensor
 
 from fedlocal.slots import Period, Rate, Round
 from fedlocal.slots.adapters import Adapters, Optimiser, local_optimiser
-from fedlocal.slots.adapters.base import MeanOfProducts
+from fedlocal.slots.adapters.lora import MeanOfProducts
 from fedlocal.slots.compress import has_error_feedback
+from fedlocal.slots.compress.stable_rate import HasInstabilities, Instability, adds_large_noise
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.period import period_of
-from fedlocal.slots.stability import HasInstabilities, Instability, adds_large_noise
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.spelling import accept_aliases
 from fedlocal.vectors.trees import Tree, weighted_mean

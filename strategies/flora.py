@@ -28,8 +28,7 @@ from torch import Tensor, nn
 
 from fedlocal.slots import Guarantee, Period, Rate, Round
 from fedlocal.slots.adapters import Adapters, Optimiser, local_optimiser
-from fedlocal.slots.adapters.base import MeanOfProducts
-from fedlocal.slots.adapters.stacks import AdapterOnlyOptimizer, OwnFactors, Stacks
+from fedlocal.slots.adapters.lora import AdapterOnlyOptimizer, MeanOfProducts, OwnFactors, Stacks
 from fedlocal.slots.correction import NoCorrection
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.period import period_of

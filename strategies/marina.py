@@ -43,7 +43,7 @@ from fedlocal.slots.compress.shifted import (
 )
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import reject_unsupported_options
-from fedlocal.slots.mixing.shifted_mean import ShiftedMean
+from fedlocal.slots.mixing.server_steps import ShiftedMean
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.rng import Purpose, create_generator

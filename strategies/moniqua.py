@@ -27,9 +27,10 @@ from torch import Tensor
 
 from fedlocal.objective.precision import widen_to_float32
 from fedlocal.slots import Compressor, Field, Rate, Round
-from fedlocal.slots.capabilities import LocalRound, SharesNoise
+from fedlocal.slots.capabilities import SharesNoise
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Graph, as_graph, check_graph
+from fedlocal.slots.mixing.base import LocalRound
 from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.mixing.on_graph import (
     MESSAGE_STREAM,

@@ -23,11 +23,11 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Compressor, Period, Rate, Round
-from fedlocal.slots.capabilities import LocalRound
 from fedlocal.slots.compress import Identity, Triggered
 from fedlocal.slots.inner.adamw import DecayedParameters
 from fedlocal.slots.inner.sgd import check_momentum, reject_unsupported_options
 from fedlocal.slots.mixing import RandomPairs, check_graph
+from fedlocal.slots.mixing.base import LocalRound
 from fedlocal.slots.mixing.graph import build_adjacency, compute_gossip_update
 from fedlocal.slots.mixing.on_graph import (
     NodeMemory,

@@ -30,11 +30,11 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Correction, Guarantee, Rate, View
+from fedlocal.slots.compress.stable_rate import HasInstabilities, Instability, amplifies_updates
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import GeometricPeriod
-from fedlocal.slots.stability import HasInstabilities, Instability, amplifies_updates
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import Tree
 

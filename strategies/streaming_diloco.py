@@ -26,7 +26,7 @@ from fedlocal.slots.inner.adamw import DecayedParameters
 from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.mixing.partial import PartialMean, restrict_to_mask
-from fedlocal.slots.period.schedules import Divided
+from fedlocal.slots.period.base import Divided
 from fedlocal.slots.strategy import Strategy
 
 from .diloco import diloco

@@ -18,8 +18,8 @@ from fedlocal.methods.method import Method as CustomMethod  # `Method` forwards 
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.network.forward import ForwardFunction
-from fedlocal.objective.options import ModelOptions
-from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.objective.objective import ModelOptions
+from fedlocal.objective.scoring.decision import Scoring
 from fedlocal.rounds.attacks import Attack
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.scoring import Evaluate
@@ -37,7 +37,7 @@ from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.interfaces import Runtime
 from fedlocal.rounds.metrics import CLIENT_ACCURACY
 from fedlocal.rounds.privacy import ExamplePrivacy, Privacy
-from fedlocal.rounds.privacy.accounting import PrivacyCost
+from fedlocal.rounds.privacy_accounting import PrivacyCost
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots import Companion, Mixing, Sampling, Strategy
 from fedlocal.slots.period import Epochs

@@ -28,8 +28,7 @@ from fedlocal.api.scoring_trial import ScoringDryRun
 from fedlocal.api.task_trial import create_template_tensor, infer_task_and_loss
 from fedlocal.data.arrays import as_tensor, match_device_and_float_dtype
 from fedlocal.data.clients.clients import Clients
-from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.inputs import materialize_if_streamed
+from fedlocal.data.lazy.inputs import CollatedInputs, materialize_if_streamed
 from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.clients import LocalClients
@@ -37,11 +36,8 @@ from fedlocal.methods.evaluation import is_higher_better
 from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment, detect_per_pixel_targets
-from fedlocal.objective.checks.accumulation_check import (
-    ACCUMULATION_CHECK,
-    check_micro_batch_gradients,
-)
 from fedlocal.objective.checks.dry_run import run_check_or_skip_on_oom
+from fedlocal.objective.checks.gradient_check import ACCUMULATION_CHECK, check_micro_batch_gradients
 from fedlocal.objective.checks.set_sample import select_batch_indices, select_diverse_batch
 from fedlocal.objective.network.frozen import is_quantized
 from fedlocal.objective.network.model import (

@@ -27,10 +27,11 @@ from fedlocal.slots import Compressor, InnerOptimiser, Rate
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.custom_checks import suggest_fix_for_misnamed_hook
+from fedlocal.slots.link_checks import check_compressor_formats
 from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
-from fedlocal.slots.strategy import Strategy, check_compressor_formats
+from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_types
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.user_code import read_signature

@@ -19,27 +19,26 @@ from fedlocal.data.lazy.sources import Source
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.objective import BuiltObjective, Loss, Objective, build_objective
-from fedlocal.objective.checks.accumulation_check import explain_inexact_accumulation
 from fedlocal.objective.checks.dry_run import (
     compute_gradient_check_batch_limit,
     run_check_or_skip_on_oom,
 )
+from fedlocal.objective.checks.gradient_check import explain_inexact_accumulation
 from fedlocal.objective.checks.trimming_check import is_sensitive_to_padding
 from fedlocal.objective.layout import BATCH_NORMS
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.model import check_model, copy_model_to_device, parse_dtype
-from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.objective.scoring.decision import Scoring
 from fedlocal.objective.steps.batch_reader import is_standard_cross_entropy
 from fedlocal.objective.steps.micro_batches import needs_micro_batches
-from fedlocal.rounds.cohorts.runner import tune_malloc_for_large_models
 from fedlocal.rounds.extensions.columns import GRADIENT_COLUMNS, Diagnostics
 from fedlocal.rounds.interfaces import FULL_BATCH_CHUNK_SIZE
-from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.record.mentions import find_mentioned_names
+from fedlocal.rounds.simulation import Simulation, tune_malloc_for_large_models
+from fedlocal.runs.record.code import find_mentioned_names
 from fedlocal.runtime import Distributed, Loop, Vmapped
 from fedlocal.slots import Strategy
 from fedlocal.slots.component import walk_fields
-from fedlocal.slots.correction.penalties import decay_of
+from fedlocal.slots.correction.chain import decay_of
 from fedlocal.utils.machine.device import pick_device
 from fedlocal.utils.machine.memory import read_available_memory
 from fedlocal.utils.run_warnings import get_logger, refuse_deviation, warn

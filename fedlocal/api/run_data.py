@@ -7,7 +7,7 @@ import numpy as np
 from torch import Tensor
 
 from fedlocal.api.definition import Algorithm, Observation, Problem
-from fedlocal.data.arrays import match_device_and_float_dtype
+from fedlocal.data.arrays import match_device_and_float_dtype, suggest_streaming_on_oom
 from fedlocal.data.clients.batches import (
     BatchSize,
     assign_batch_sizes,
@@ -23,12 +23,11 @@ from fedlocal.data.examples import (
     validate_client_datasets,
 )
 from fedlocal.data.held_out import HeldOut, hold_out_client_examples, list_clients_with_test_sets
-from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.hf_columns import check_identifier_columns
+from fedlocal.data.lazy.inputs import CollatedInputs
 from fedlocal.data.lazy.opening import DatasetOpener, JoinedDatasets, warn_of_random_eval_transforms
 from fedlocal.data.lazy.sources import DataOrigin, Source
 from fedlocal.data.loaders.class_lists import check_class_lists
-from fedlocal.data.loaders.hub.columns import check_identifier_columns
-from fedlocal.data.memory_check import suggest_streaming_on_oom
 from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.objective import BuiltObjective, check_test_set
 from fedlocal.rounds.evaluations.scoring import Evaluate, Examples

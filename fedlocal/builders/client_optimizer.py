@@ -15,8 +15,7 @@ from typing import Any, NoReturn
 import torch
 from omegaconf import DictConfig
 
-from fedlocal.settings.errors import instantiate_group, instantiate_optional
-from fedlocal.settings.target_lookup import locate_target
+from fedlocal.settings.targets import instantiate_group, instantiate_optional, locate_target
 from fedlocal.slots import Guarantee, InnerOptimiser
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.inner import SGD, Adam, AdamW, Buffers, Momentum, WeightedIterate
@@ -24,7 +23,7 @@ from fedlocal.slots.inner import sgd as plain_or_momentum
 from fedlocal.slots.inner.adamw import DecayedParameters, LayeredAdamW, restrict_weight_decay
 from fedlocal.slots.inner.base import Buffered
 from fedlocal.slots.inner.wrappers import Desynced
-from fedlocal.slots.mixing.gradient_step import GradientStep, PooledGradientStep
+from fedlocal.slots.mixing.server_steps import GradientStep, PooledGradientStep
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.user_code import read_signature
 

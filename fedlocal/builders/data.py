@@ -31,13 +31,13 @@ from fedlocal.data.stratified_split import split_off_validation_set, subsample_d
 from fedlocal.data.tables.source import RawTableDataset
 from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
 from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
-from fedlocal.settings.errors import instantiate_group
 from fedlocal.settings.known_keys import SHARED_DATASET_KEYS, has_custom_dataset_loader
 from fedlocal.settings.named_clients import (
     fill_data_derived_settings,
     temporary_default_client_count,
 )
 from fedlocal.settings.overrides import omit_keys
+from fedlocal.settings.targets import instantiate_group
 from fedlocal.settings.type_checks import can_take_parameter, select_shared_settings
 from fedlocal.utils.run_warnings import (
     collect_warnings,

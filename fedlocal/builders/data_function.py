@@ -14,12 +14,11 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.custom import capture_global_seed_calls, load_with_seeded_transforms
 from fedlocal.settings.named_clients import temporary_default_client_count
-from fedlocal.settings.target_lookup import (
+from fedlocal.settings.targets import list_targets, locate_target
+from fedlocal.settings.user_modules import (
     get_import_rng_states,
     has_new_third_party_module,
     list_library_modules,
-    list_targets,
-    locate_target,
     restore_independent_modules,
     restore_modules,
     track_imports,

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from fedlocal.migrations import read_stored, upgrade
-from fedlocal.migrations.weights import (
+from fedlocal.migrations.checkpoints import (
     compute_flat_weights,
     find_buffer_names,
     get_flat_buffers,
@@ -24,16 +24,16 @@ from fedlocal.migrations.weights import (
 from fedlocal.objective.checks.batch_checks import list_running_statistic_names
 from fedlocal.objective.network.frozen import find_quantized_layers, register_quantized_load_hook
 from fedlocal.objective.network.model import split_shared_and_personal
-from fedlocal.objective.options import ModelOptions
+from fedlocal.objective.objective import ModelOptions
 from fedlocal.objective.placement import copy_model_for_training
 from fedlocal.rounds.metrics import EPSILON
-from fedlocal.rounds.privacy.key import describe_open_rounds
+from fedlocal.rounds.privacy.randomness import describe_open_rounds
 from fedlocal.rounds.run_state import RunState
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint, join_history, read_checkpoint_file
 from fedlocal.runs.checkpoints.weights import select_state_dict_entries
-from fedlocal.runs.results.model_files import check_not_adapter_only
-from fedlocal.runs.results.model_privacy import Guarantee
-from fedlocal.settings.errors import instantiate_group
+from fedlocal.runs.results.pretrained import check_not_adapter_only
+from fedlocal.runs.results.tensor_files import Guarantee
+from fedlocal.settings.targets import instantiate_group
 from fedlocal.utils.files.reading import read_json, require_regular_file, wrap_parse_errors
 from fedlocal.utils.files.run_layout import (
     CHECKPOINT,

@@ -15,11 +15,10 @@ from fedlocal.builders.partition import describe_partition
 from fedlocal.builders.partitions_used import Partition, multiplicity
 from fedlocal.builders.preprocessing import ImageFormat
 from fedlocal.data.held_out import Fold, Site
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
+from fedlocal.data.metadata import Term, Vocabulary
 from fedlocal.data.tables.machines.agreement import Schema
 from fedlocal.data.tables.overview import Overview
 from fedlocal.data.tables.preparation import Preparation
-from fedlocal.data.terms import Term
 from fedlocal.methods.simulation import AnySimulation, get_scoring_settings
 from fedlocal.rounds.attacks import NoAttack
 from fedlocal.rounds.cohorts.memory_needs import (
@@ -36,13 +35,13 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_checks import list_snapshot_keeping_callbacks
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.record.values import NetworkDescription
-from fedlocal.runs.results.summary import describe_devices
+from fedlocal.runs.results.run_result import describe_devices
 from fedlocal.runtime.distributed import can_shard_clients
 from fedlocal.slots import Period
 from fedlocal.slots.capabilities import DrawsEpochs
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.period.adaptive import Grace, PeriodWrapper
-from fedlocal.slots.period.schedules import Divided
+from fedlocal.slots.period.base import Divided
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.run_warnings import record_warning
 from fedlocal.utils.text import escape_control_characters, format_count

@@ -13,21 +13,21 @@ from torch import nn
 from fedlocal.builders.initial_weights import load_weights, locate_weights
 from fedlocal.data.clients.clients import are_all_clients_remote
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.inputs import CollatedInputs
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import Pixels
-from fedlocal.models.adaptation import ImageInput
 from fedlocal.models.causal import CausalLM, causal_lm
+from fedlocal.models.libraries import ImageInput
 from fedlocal.objective import Loss
 from fedlocal.objective.criteria import BinaryCrossEntropy
 from fedlocal.objective.network.memory_options import apply_memory_options
-from fedlocal.objective.options import ModelOptions
-from fedlocal.runs.results.model_files import mark_for_adapter_only_saving
-from fedlocal.settings.errors import describe_user_code_error, instantiate_group
+from fedlocal.objective.objective import ModelOptions
+from fedlocal.runs.results.pretrained import mark_for_adapter_only_saving
+from fedlocal.settings.errors import describe_user_code_error
 from fedlocal.settings.known_keys import SHARED_MODEL_KEYS
 from fedlocal.settings.overrides import omit_keys
-from fedlocal.settings.target_lookup import locate_target
+from fedlocal.settings.targets import instantiate_group, locate_target
 from fedlocal.settings.type_checks import select_shared_settings
 from fedlocal.utils.machine.device import guard_parameter_memory
 from fedlocal.utils.run_warnings import get_logger, refuse_deviation

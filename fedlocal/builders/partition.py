@@ -21,12 +21,11 @@ from fedlocal.builders.partitions_used import (
 )
 from fedlocal.data.dataset import Dataset, Ties
 from fedlocal.data.flwr_partitioner import NATURAL_ID_PARTITIONERS, flwr_partition
-from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.inputs import CollatedInputs, StreamedInputs
 from fedlocal.objective.network.forward import Task
-from fedlocal.settings.errors import instantiate_group
 from fedlocal.settings.named_clients import warn_of_ignored_client_ids
 from fedlocal.settings.overrides import omit_keys
+from fedlocal.settings.targets import instantiate_group
 from fedlocal.settings.type_checks import is_bins_key_builtin
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checks import check_integer

@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from partitions import Partition as Partition
-    from partitions._redundancy import get_redundancy as get_redundancy
-    from partitions._redundancy import set_redundancy as set_redundancy
+    from partitions.partition import get_redundancy as get_redundancy
+    from partitions.partition import set_redundancy as set_redundancy
     from partitions.statistics import credit as credit
     from partitions.statistics import label_histogram as label_histogram
     from partitions.statistics import multiplicity as multiplicity
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from partitions.storage import save_npz as save_npz
 else:
     from fedlocal.partitions import Partition
-    from fedlocal.partitions._redundancy import get_redundancy, set_redundancy
+    from fedlocal.partitions.partition import get_redundancy, set_redundancy
     from fedlocal.partitions.statistics import credit, label_histogram, multiplicity
     from fedlocal.partitions.storage import digest, load_npz, save_npz
 

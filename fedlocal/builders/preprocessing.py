@@ -16,22 +16,22 @@ from fedlocal.builders.initial_weights import (
     read_source_summary,
 )
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
+from fedlocal.data.metadata import Vocabulary, read_vocabulary
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.tables.machines.agreement import list_encoding_parameters
 from fedlocal.data.tables.preparation import read_table_preprocessing
 from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.migrations.settings import list_image_keys
-from fedlocal.models.adaptation import ImageInput
+from fedlocal.models.libraries import ImageInput
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
-from fedlocal.runs.results.model_files import check_not_adapter_only
+from fedlocal.runs.results.pretrained import check_not_adapter_only
 from fedlocal.settings.named_clients import CSV_TARGET
 from fedlocal.settings.overrides import format_override_value, select_value
-from fedlocal.settings.target_lookup import locate_target
+from fedlocal.settings.targets import locate_target
 from fedlocal.utils.files.reading import read_json, require_regular_file, wrap_parse_errors
 from fedlocal.utils.files.run_layout import IMAGE_FORMAT, PREPARATION, VOCABULARY
-from fedlocal.utils.files.writing import uses_differential_privacy
+from fedlocal.utils.flat_config import uses_differential_privacy
 from fedlocal.utils.run_warnings import get_logger, is_accepted, refuse_deviation
 
 log = get_logger(__name__)

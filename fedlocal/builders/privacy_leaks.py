@@ -21,17 +21,17 @@ from fedlocal.methods.simulation import AnySimulation
 from fedlocal.migrations import read_stored
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
 from fedlocal.rounds.privacy import Privacy
-from fedlocal.rounds.privacy.accounting import PrivacyCost
-from fedlocal.rounds.privacy.budget import BudgetExceeded
-from fedlocal.rounds.privacy.key import has_secret_key
-from fedlocal.rounds.privacy.leakage import build_infinite_privacy_cost
+from fedlocal.rounds.privacy.budget import BudgetExceeded, build_infinite_privacy_cost
+from fedlocal.rounds.privacy.randomness import has_secret_key
+from fedlocal.rounds.privacy_accounting import PrivacyCost
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.results.model_privacy import UNPROTECTED, get_dp_guarantee, read_dp_guarantee
+from fedlocal.runs.results.tensor_files import UNPROTECTED, get_dp_guarantee, read_dp_guarantee
 from fedlocal.settings.known_keys import SHARED_DATASET_KEYS
 from fedlocal.utils.files.checksums import verify_checksum
 from fedlocal.utils.files.reading import FileRefused
 from fedlocal.utils.files.run_layout import CHECKSUMS, PUBLIC_TEMPLATE, SUMMARY
-from fedlocal.utils.files.writing import uses_differential_privacy, write_atomically
+from fedlocal.utils.files.writing import write_atomically
+from fedlocal.utils.flat_config import uses_differential_privacy
 
 BUILTIN_DATASET_PREFIX = "fedlocal.data."
 # Keys that locate the files of built-in datasets.

@@ -8,8 +8,11 @@ from fedlocal.builders.job import Job, print_run_banner
 from fedlocal.data.held_out import Site
 from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.migrations import read_stored
-from fedlocal.report.analysis.comparable import SCORE_MEANINGS, mask_incomparable_metrics
-from fedlocal.report.analysis.series import read_selected_scores
+from fedlocal.report.analysis.metrics import (
+    SCORE_MEANINGS,
+    mask_incomparable_metrics,
+    read_selected_scores,
+)
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.show import (
     format_time_spent,

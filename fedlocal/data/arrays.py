@@ -1,7 +1,8 @@
-"""Lossless conversion of arrays of numbers to tensors; anything else is refused."""
+"""Convert arrays of numbers to tensors without loss, and check that they fit into memory."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -9,6 +10,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedlocal.utils.machine.memory import is_out_of_memory, read_available_memory_with_swap
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.torch_private import TensorWithoutMemory
 
@@ -19,6 +21,10 @@ _NOT_FINITE_MESSAGE = "values that are NaN or inf"
 _HALF_DTYPES = (torch.float16, torch.bfloat16)
 _FLOAT_DTYPES = (torch.float32, torch.float64)
 _INTEGER_DTYPES = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
+
+_REMEDY = "read them batch by batch with dataset.stream=true, or in Python with stream=True"
+# Bytes below which the free memory is not looked up.
+_MIN_CHECKED_BYTES = 1 << 26
 
 
 def as_inputs(values: Any, display_name: str, allows_nan: bool = False) -> Tensor:
@@ -240,3 +246,39 @@ def _explain_non_numeric(array: NDArray[Any]) -> str:
 def format_dtype(dtype: torch.dtype) -> str:
     """Return a dtype's name without the "torch." prefix, such as "float32"."""
     return str(dtype).removeprefix("torch.")
+
+
+class DataTooLarge(ValueError):
+    """The examples of a run do not fit into memory."""
+
+
+def check_data_fits_in_memory(dataset_name: str, num_examples: int, bytes_per_example: int) -> None:
+    """Raise DataTooLarge unless `num_examples` * `bytes_per_example` bytes fit into free memory.
+
+    Swap counts as free memory, and sizes up to 64 MiB are not checked. `dataset_name` is the
+    dataset's name, for error messages.
+    """
+    if (needed := num_examples * bytes_per_example) <= _MIN_CHECKED_BYTES:
+        return
+    if needed > (available := read_available_memory_with_swap()):
+        raise DataTooLarge(
+            f"{dataset_name}: loading {num_examples:,} examples takes {needed / 1e9:.3g} GB of"
+            f" memory, and {available / 1e9:.3g} GB are available; {_REMEDY}"
+        )
+
+
+@contextmanager
+def suggest_streaming_on_oom(nbytes: int) -> Iterator[None]:
+    """Re-raise an out-of-memory error from the block with advice to stream the data from disk.
+
+    `nbytes` is the dataset's size, which the advice quotes.
+    """
+    try:
+        yield
+    except (MemoryError, RuntimeError) as error:
+        if is_out_of_memory(error):
+            error.add_note(
+                f"the examples take {nbytes / 1e9:.3g} GB; if they come from a folder of images or"
+                f" a Dataset, {_REMEDY}"
+            )
+        raise

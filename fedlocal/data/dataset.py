@@ -15,9 +15,8 @@ from torch import Tensor
 
 from fedlocal.data.arrays import as_tensor, check_finite, format_dtype
 from fedlocal.data.lazy.sources import DataOrigin
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
+from fedlocal.data.metadata import Term, Vocabulary
 from fedlocal.data.pixels import Pixels
-from fedlocal.data.terms import Term
 from fedlocal.utils.arrays import FloatArray, IntArray, Rows
 from fedlocal.utils.spelling import accept_american_field_names
 

@@ -17,6 +17,7 @@ from fedlocal.data.arrays import (
     as_inputs,
     as_targets,
     as_tensor,
+    check_data_fits_in_memory,
     format_dtype,
     match_device_and_float_dtype,
 )
@@ -27,7 +28,6 @@ from fedlocal.data.hf_columns import (
     read_transformed_items,
 )
 from fedlocal.data.loaders.class_lists import check_class_lists
-from fedlocal.data.memory_check import check_data_fits_in_memory
 from fedlocal.data.pixels import Pixels
 from fedlocal.utils.run_warnings import get_logger
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from PIL.Image import Image
 from torch import Tensor
 
 
@@ -89,3 +90,23 @@ def check_channels(channels: int) -> None:
     """Raise ValueError unless image files can be read with this number of channels."""
     if channels not in IMAGENET_BY_CHANNELS or isinstance(channels, bool):
         raise ValueError(f"dataset.channels must be 1 (gray) or 3 (RGB), got {channels!r}")
+
+
+def has_high_bit_depth(image: Image) -> bool:
+    """Return whether an image that is opened, and not yet loaded, has more than 8 bits a channel.
+
+    Pillow truncates such channels: it clips grayscale at 255, and keeps the high byte of colors.
+    """
+    return image.mode[0] in "IF" or ";16" in str(getattr(image, "tile", ""))
+
+
+def stretch(image: Image, size: int) -> Image:
+    """Resize the whole image to a square, whatever its shape."""
+    return image.resize((size, size))
+
+
+def crop(image: Image, size: int) -> Image:
+    """Resize the shorter side to `size`, and center-crop the image to a square."""
+    from PIL import Image, ImageOps
+
+    return ImageOps.fit(image, (size, size), Image.Resampling.BILINEAR)

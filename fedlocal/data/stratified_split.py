@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
@@ -319,3 +320,31 @@ def _build_proportional_sample_mask(
     order = np.argsort(rng.random(out=places)[tied], kind="stable")
     chosen[tied[order[: num_selected - np.count_nonzero(chosen)]]] = True
     return chosen
+
+
+def merge_test_into_train(data: Dataset) -> Dataset:
+    """Return a copy of the dataset whose test examples are moved to the end of the training set.
+
+    Raises:
+        ValueError: The training examples have client ids, and the test examples have none.
+    """
+    if data.x_test is None or data.y_test is None:
+        log.warning("dataset.merge_test has no effect: %s has no test set", data.name)
+        return data
+    ids = data.client_ids
+    if ids is not None:
+        if data.test_client_ids is None:
+            raise ValueError(
+                f"dataset.merge_test needs the client of each test example, since {data.name} has"
+                " client_ids; add test_client_ids"
+            )
+        ids = np.concatenate([ids, data.test_client_ids])
+    return replace(
+        data,
+        x_train=torch.cat([data.x_train, data.x_test]),
+        y_train=torch.cat([data.y_train, data.y_test]),
+        client_ids=ids,
+        x_test=None,
+        y_test=None,
+        test_client_ids=None,
+    )

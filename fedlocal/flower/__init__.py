@@ -8,7 +8,7 @@
 
 from typing import TYPE_CHECKING
 
-from fedlocal.utils.lazy_imports import create_lazy_exports
+from fedlocal.utils.imports import create_lazy_exports
 
 if TYPE_CHECKING:
     from fedlocal.flower.engine.runtime import FlowerEngine

@@ -4,9 +4,12 @@ import errno
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+
+from omegaconf import OmegaConf
 
 from fedlocal.builders.job import Job, print_run_banner, print_sweep_banner
 from fedlocal.data.lazy.prefetch import prefetch_worker_scope
@@ -14,8 +17,7 @@ from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.jobs.provenance import create_origin
 from fedlocal.jobs.resume import start_or_resume_job
 from fedlocal.jobs.run_files import write_initial_files, write_run_results
-from fedlocal.jobs.tracker_labels import describe_job_for_trackers, format_config_label
-from fedlocal.methods.errors import MethodError
+from fedlocal.jobs.stored_settings import resolve_settings
 from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.migrations.rules import SPLIT_RULE
 from fedlocal.report.runs import read_rows
@@ -30,17 +32,30 @@ from fedlocal.runs.ranks import (
     receive_run_start,
 )
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.result_files import read_divergence_reason, refuse_other_files
-from fedlocal.runs.scoring_record import attach_scoring_record, update_scoring_record
+from fedlocal.runs.results.result_files import (
+    read_divergence_reason,
+    refuse_other_files,
+    update_scoring_record,
+)
+from fedlocal.runs.results.run_result import attach_scoring_record
 from fedlocal.runs.trainers import MethodTrainer, SlotTrainer
 from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.runtime.thread_count import auto_set_thread_count
-from fedlocal.settings.compose import ComposedConfig
+from fedlocal.settings.compose import ComposedConfig, build_config_for_trackers, compose_overrides
 from fedlocal.settings.errors import ConfigError
+from fedlocal.settings.known_keys import Role, has_role
+from fedlocal.settings.option_files import OptionFiles
+from fedlocal.settings.overrides import format_override_value, select_value
 from fedlocal.settings.unused_settings import fill_step_counts
 from fedlocal.tracking import Tracking
-from fedlocal.tracking.tracker import restrict_config, shorten_name
-from fedlocal.utils.checks import RankError
+from fedlocal.tracking.tracker import (
+    CONFIG_LABEL,
+    FULL_NAME,
+    load_tracker_name,
+    restrict_config,
+    shorten_name,
+)
+from fedlocal.utils.checks import MethodError, RankError
 from fedlocal.utils.files.folder_lock import lock_folder
 from fedlocal.utils.files.reading import FileRefused
 from fedlocal.utils.files.run_layout import (
@@ -52,16 +67,20 @@ from fedlocal.utils.files.run_layout import (
     UPDATE_PREFIX,
 )
 from fedlocal.utils.files.writing import delete_folder, remove_interrupted_writes
+from fedlocal.utils.flat_config import is_non_cpu_device_setting
 from fedlocal.utils.machine.device import use_cudnn_determinism
-from fedlocal.utils.machine.interrupt import WARNING_SECONDS, Interrupted, defer_signals
+from fedlocal.utils.machine.launchers import WARNING_SECONDS, Interrupted, defer_signals
 from fedlocal.utils.machine.systems import quote_argument
-from fedlocal.utils.run_warnings import accept
+from fedlocal.utils.run_warnings import accept, silence_warnings
 
 # A finished run keeps a checkpoint below this many bytes by default.
 MAX_KEPT_CHECKPOINT_BYTES = 50_000_000
 # Errors of the file system, which are reported without a traceback.
 UNWRITABLE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 LABEL_KEY, OPTIONS_KEY = "config_label", "options"
+
+# Keys in which the repetitions of one configuration differ.
+_REPEAT_KEYS = ("seed", "dataset.fold", "privacy.seed")
 
 
 class FolderUnwritable(ConfigError):
@@ -268,3 +287,52 @@ def remove_checkpoint_unless_kept(job: Job, folder: Path) -> None:
         keep = sum(sizes) < MAX_KEPT_CHECKPOINT_BYTES
     if not keep:
         delete_folder(folder / CHECKPOINT)
+
+
+def format_config_label(job: ComposedConfig) -> str:
+    """Return a job's method, other options and values that are no defaults; "" without a tracker.
+
+    The label depends only on the settings before the build, with the seed and the fold set to 0.
+    """
+    if select_value(job.cfg, "tracking._target_") == "fedlocal.tracking.NoTracker":
+        return ""
+    cfg = deepcopy(job.cfg)
+    for key in _REPEAT_KEYS:
+        if select_value(cfg, key) is not None:
+            OmegaConf.update(cfg, key, 0)
+    with silence_warnings():
+        usual = compose_overrides([]).choices | {"strategy": None}
+        chosen = {
+            group: f"{group}={name}"
+            for group, name in sorted(job.choices.items(), key=lambda one: one[0] != "strategy")
+            if group not in ("experiment", "tracking") and "@" not in group
+            if OptionFiles().has_file(f"{group}/{name}")
+        }
+        defaults = compose_overrides([*chosen.values()]).cfg
+    parts = [line for group, line in chosen.items() if job.choices[group] != usual.get(group)]
+    # A value that follows from an earlier one needs no mention.
+    for key, value in resolve_settings(cfg, 1).items():
+        is_neutral = has_role(key, Role.NEUTRAL) or is_non_cpu_device_setting(key, value)
+        if is_neutral or key in (*_REPEAT_KEYS, "name", "partition"):
+            continue
+        if select_value(defaults, key) != value:
+            parts.append(f"{key}={format_override_value(value)}")
+            OmegaConf.update(defaults, key, value, merge=False, force_add=True)
+    return shorten_name(" ".join(parts))
+
+
+def describe_job_for_trackers(
+    folder: Path, metadata: dict[str, Any], label: str, sweep_name: str | None, is_resumed: bool
+) -> tuple[dict[str, Any], str]:
+    """Return the configuration and the name that trackers get; `label` is the `config_label`.
+
+    A job of a sweep is named by its label in the log, unless it has a stated name. A resumed run
+    keeps the name that it began with, also if it is resumed without its sweep.
+    """
+    stored = load_tracker_name(folder) if is_resumed else None
+    name = stored or format_job_log_label(folder, metadata, sweep_name)
+    # A user's variable of the same name wins.
+    config = {CONFIG_LABEL: label, FULL_NAME: metadata["name"]} | build_config_for_trackers(
+        metadata
+    )
+    return config, shorten_name(metadata["name"] if config.get("name") else name)

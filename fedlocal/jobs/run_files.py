@@ -38,9 +38,8 @@ from fedlocal.runs.results.result_files import (
     write_checksums_and_summary,
     write_client_names,
 )
-from fedlocal.runs.results.retimed import explain_clock_dependence
-from fedlocal.runs.results.summary import get_node_devices, summarize_sites
-from fedlocal.runs.results.workload import summarize_workload
+from fedlocal.runs.results.run_result import get_node_devices, summarize_sites
+from fedlocal.runs.results.timing import explain_clock_dependence, summarize_workload
 from fedlocal.settings.protocol import complete_paper_comparison
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.files.checksums import digest_json

@@ -23,13 +23,21 @@ from fedlocal.jobs.provenance import (
     is_same_setting,
     load_origin,
 )
-from fedlocal.migrations.releases import has_all_keys
-from fedlocal.migrations.rules import SPLIT_RULE
+from fedlocal.migrations.rules import SPLIT_RULE, has_all_keys
 from fedlocal.settings.compose import ComposedConfig, compose_overrides
 from fedlocal.settings.errors import ConfigError
 from fedlocal.settings.hydra_state import imitate_job
-from fedlocal.settings.key_roles import Role, has_role, list_keys
-from fedlocal.settings.known_keys import is_builtin_target, is_primary_key
+from fedlocal.settings.known_keys import (
+    BY_STEPS_KEY,
+    DECAY_STEPS_KEY,
+    DEFAULT_HORIZONS,
+    PUBLISHED_RECORD_KEY,
+    Role,
+    has_role,
+    is_builtin_target,
+    is_primary_key,
+    list_keys,
+)
 from fedlocal.settings.named_clients import (
     CSV_TARGET,
     DATA_DERIVED_KEY,
@@ -49,13 +57,10 @@ from fedlocal.settings.overrides import (
     quote_for_hydra,
     select_value,
 )
-from fedlocal.settings.protocol import PUBLISHED_RECORD_KEY, record_changes_from_paper
-from fedlocal.settings.schedule_horizon import BY_STEPS_KEY, DECAY_STEPS_KEY, DEFAULT_HORIZONS
-from fedlocal.settings.typed_files import check_dotted_keys
-from fedlocal.settings.unused_settings import find_unused_lr_and_step_settings
+from fedlocal.settings.protocol import record_changes_from_paper
+from fedlocal.settings.unused_settings import check_dotted_keys, find_unused_lr_and_step_settings
 from fedlocal.utils.files.run_layout import CHECKPOINT, ORIGIN, PREPARATION
-from fedlocal.utils.files.writing import uses_differential_privacy
-from fedlocal.utils.flat_config import flatten, is_non_cpu_device_setting
+from fedlocal.utils.flat_config import flatten, is_non_cpu_device_setting, uses_differential_privacy
 from fedlocal.utils.machine.systems import quote_argument
 from fedlocal.utils.run_warnings import get_logger, silence_warnings
 

@@ -25,7 +25,6 @@ from fedlocal.data.dataset import are_token_targets
 from fedlocal.data.lazy.examples import BatchRequest, draw_transform_seeds
 from fedlocal.data.lazy.sources import ExampleDataset, ExampleSet, OrderedBatches, Source
 from fedlocal.data.lazy.structures import is_flat_xy_pair
-from fedlocal.methods.errors import MethodError
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.steps.batch_reader import augment_batch
@@ -34,6 +33,7 @@ from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.slots import Period
 from fedlocal.slots.period import Epochs
 from fedlocal.utils.arrays import IntArray, Rows
+from fedlocal.utils.checks import MethodError
 from fedlocal.vectors.rng import Purpose, create_generator
 
 # Offset in the random stream, in blocks, between successive calls of `client.batches()`.

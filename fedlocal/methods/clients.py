@@ -11,12 +11,12 @@ from fedlocal.data.clients.sequences import BatchSequences
 from fedlocal.methods.batches import BatchCursor, BatchDrawer, reject_custom_loader
 from fedlocal.methods.evaluation import evaluate_client_model
 from fedlocal.methods.hooks import HookCall
-from fedlocal.methods.logs import TAKEN_BATCHES, UNCOUNTED_STEPS
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.model_watch import ClientModelWatch, LostModelStateWatch
 from fedlocal.methods.optimizers import ClientOptimizer, RoundSteps, StepSchedule, apply_lr_schedule
 from fedlocal.methods.packing import Packed, pack, unpack, unpack_read_only, unpack_view
 from fedlocal.methods.participants import Client, get_logged_metrics
+from fedlocal.methods.protocol import TAKEN_BATCHES, UNCOUNTED_STEPS
 from fedlocal.methods.protocol_use import TrainHookMisuseWatch
 from fedlocal.methods.simulation import (
     MethodPopulation,
@@ -26,12 +26,12 @@ from fedlocal.methods.simulation import (
     Update,
 )
 from fedlocal.methods.state.module_values import (
+    WorkingModel,
     enter_train_mode,
     list_layers_kept_in_eval_mode,
     list_tensors,
 )
-from fedlocal.methods.state.protocol_state import read_batch_positions, read_internal_state
-from fedlocal.methods.state.store import StateStore, WorkingModel
+from fedlocal.methods.state.store import StateStore, read_batch_positions, read_internal_state
 
 # The stored state of each client; None for one that is as `setup_client` left it.
 StoredClients = tuple[Packed | None, ...]

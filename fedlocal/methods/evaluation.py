@@ -8,21 +8,20 @@ import numpy as np
 from torch import nn
 
 from fedlocal.data.lazy.sources import ExampleSet
-from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
-from fedlocal.methods.logs import average_over_clients, convert_metric_to_float
 from fedlocal.methods.method import CURRENT_EVALUATION, EvaluationContext
+from fedlocal.methods.participants import convert_metric_to_float
 from fedlocal.methods.simulation import MethodSimulation, SetScores
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
 from fedlocal.rounds.evaluations.client_columns import Columns
 from fedlocal.rounds.evaluations.columns import TRAIN_OBJECTIVE
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, CustomMetrics
-from fedlocal.rounds.evaluations.l2_term import sum_squares
 from fedlocal.rounds.evaluations.model_metrics import compute_model_metrics
-from fedlocal.rounds.evaluations.model_outputs import compute_perplexity, split_evaluation_batches
-from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
-from fedlocal.rounds.evaluations.state_scores import prefix_score_names
+from fedlocal.rounds.evaluations.model_outputs import split_evaluation_batches
+from fedlocal.rounds.evaluations.scoring import ClientScore, Scores, compute_perplexity
+from fedlocal.rounds.evaluations.state_scores import prefix_score_names, sum_squares
 from fedlocal.rounds.metrics import ATTACK_SUCCESS
+from fedlocal.utils.checks import MethodError
 
 # Returns the model with its stored values, whatever the last evaluation did to it.
 LoadModel = Callable[[], nn.Module]
@@ -233,3 +232,25 @@ def _select_train_loss_examples(sim: MethodSimulation, client: int) -> ExampleSe
     positions = np.searchsorted(evaluated_rows, client_rows) % len(evaluated_rows)
     rows = client_rows[evaluated_rows[positions] == client_rows]
     return ExampleSet(sim.train.source, rows if len(rows) else client_rows[:1])
+
+
+def average_over_clients(
+    values: Mapping[int, Mapping[str, float | None]], weights: Any = None
+) -> dict[str, float | None]:
+    """Return the mean of each metric over the clients that report it, or None if none does.
+
+    Args:
+        values: Each client's metrics by name, keyed by client id.
+        weights: The clients' weights, indexed by client id; None for equal weights.
+    """
+    means: dict[str, float | None] = {}
+    for name in dict.fromkeys(name for metrics in values.values() for name in metrics):
+        reported = {
+            k: value for k, metrics in values.items() if (value := metrics.get(name)) is not None
+        }
+        client_weights = [1.0 if weights is None else float(weights[client]) for client in reported]
+        products = (
+            weight * value for weight, value in zip(client_weights, reported.values(), strict=True)
+        )
+        means[name] = sum(products) / sum(client_weights) if reported else None
+    return means

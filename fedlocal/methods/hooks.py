@@ -9,11 +9,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from fedlocal.methods.errors import MethodError
 from fedlocal.methods.method import Method, listen_for_lr_reads, overrides_hook
 from fedlocal.objective.network.frozen import QuantizedBase
-from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
-from fedlocal.utils.checks import HookError
+from fedlocal.objective.randomness.seeding import use_seeded_global_generators
+from fedlocal.utils.checks import HookError, MethodError
 from fedlocal.utils.run_warnings import refuse_deviation, warn
 from fedlocal.utils.snapshot import Snapshot
 from fedlocal.utils.torch_private import (

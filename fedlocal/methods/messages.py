@@ -12,20 +12,23 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.errors import MethodError
-from fedlocal.methods.flags import (
+from fedlocal.methods.packing import (
+    Constants,
     Flag,
+    Packed,
     compute_finite_flag,
     convert_to_python_bools,
+    copy_tensor,
+    is_dense,
     is_identical_tensor,
 )
-from fedlocal.methods.packing import Constants, Packed, copy_tensor, is_dense
 from fedlocal.objective.network.frozen import is_quantized
 from fedlocal.rounds.messages.formats import MessageFormat, draw_compression_randomness
 from fedlocal.rounds.messages.packing import DTYPES, OVERHEAD, Header, pack
 from fedlocal.rounds.messages.payload import unpack_checked_message
 from fedlocal.slots import Compressor
 from fedlocal.slots.compress import Identity
+from fedlocal.utils.checks import MethodError
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.trees import ParamSpec, Tree
 

@@ -10,23 +10,22 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.errors import MethodError
-from fedlocal.methods.flags import Flag, convert_to_python_bools, have_equal_elements
-from fedlocal.methods.logs import AVERAGED_REPLIES
 from fedlocal.methods.optimizers import create_optimizer, densify_gradients
-from fedlocal.methods.packing import is_dense
+from fedlocal.methods.packing import Flag, convert_to_python_bools, have_equal_elements, is_dense
 from fedlocal.methods.participants import (
     Client,
     Server,
     find_client_lr_schedule,
     get_aggregation_weights,
 )
+from fedlocal.methods.protocol import AVERAGED_REPLIES
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import get_state_without_quantized, is_quantized
 from fedlocal.objective.precision import call_in_at_least_float32, widen_to_float32
 from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
 from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
+from fedlocal.utils.checks import MethodError
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.user_code import mark_package_as_user_code
 

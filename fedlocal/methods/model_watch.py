@@ -10,16 +10,22 @@ from weakref import ref
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.flags import convert_to_python_bools, is_identical_tensor
 from fedlocal.methods.hooks import HookCall
-from fedlocal.methods.logs import UNFROZE_PARAMETERS, UPDATED_STATISTICS
-from fedlocal.methods.packing import Packed, are_equal, is_dense, read_state_graph
+from fedlocal.methods.packing import (
+    Packed,
+    are_equal,
+    convert_to_python_bools,
+    is_dense,
+    is_identical_tensor,
+    read_state_graph,
+)
+from fedlocal.methods.protocol import UNFROZE_PARAMETERS, UPDATED_STATISTICS
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.state.module_values import (
     iter_attribute_locations,
     summarize_module_structure,
 )
-from fedlocal.objective.network.attributes import exclude_torchmetrics_paths
+from fedlocal.objective.network.writes import exclude_torchmetrics_paths
 from fedlocal.objective.precision import widen_to_float32
 from fedlocal.utils.torch_private import count_inplace_writes, get_parameter_and_buffer_dicts
 

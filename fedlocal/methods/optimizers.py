@@ -21,9 +21,8 @@ from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from fedlocal.methods.batches import BatchDrawer
-from fedlocal.methods.errors import MethodError
-from fedlocal.methods.flags import compute_finite_flag, convert_to_python_bools
-from fedlocal.methods.logs import (
+from fedlocal.methods.packing import compute_finite_flag, convert_to_python_bools
+from fedlocal.methods.protocol import (
     CHANGED_LR,
     MEAN_LR,
     MISSING_EXAMPLES,
@@ -31,14 +30,15 @@ from fedlocal.methods.logs import (
     READ_LR_ONCE,
     SCHEDULED_STEPS,
     STEPPED_OPTIMIZER,
+    RunProtocol,
 )
-from fedlocal.methods.protocol import RunProtocol
 from fedlocal.objective.precision import widen_to_float32
-from fedlocal.rounds.round_info import average_learning_rates
+from fedlocal.rounds.server import average_learning_rates
 from fedlocal.slots import Rate
 from fedlocal.slots.inner import Adam, AdamW, Momentum
 from fedlocal.slots.inner.adamw import LayeredAdamW
 from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.checks import MethodError
 from fedlocal.vectors.lengths import l2_norm
 
 _ACTIVE_SCHEDULE: ContextVar[StepSchedule] = ContextVar("schedule")

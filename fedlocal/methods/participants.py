@@ -1,16 +1,14 @@
 """The client and the server as the hooks of a `fedlocal.Method` see them."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from numbers import Integral
+from numbers import Integral, Real
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from fedlocal.methods.batches import ClientDataset, ClientLoader, RoundBatches
-from fedlocal.methods.errors import MethodError
-from fedlocal.methods.logs import RoundMetricLog
 from fedlocal.methods.optimizers import (
     ClientOptimizer,
     StepSchedule,
@@ -18,7 +16,35 @@ from fedlocal.methods.optimizers import (
     find_active_lr_schedule,
     get_active_lr_schedule,
 )
+from fedlocal.rounds.metrics import EPSILON, LOCAL_LOSS, NON_EVALUATION_COLUMNS
 from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.checks import MethodError
+
+# Prefixes of the columns that evaluations fill.
+_EVALUATION_PREFIXES = ("train_loss", "test_", "validation_", "client_", "personal_")
+# Names with another meaning in a run's metrics or summary.
+_RESERVED_NAMES = {
+    *NON_EVALUATION_COLUMNS, EPSILON, "seed", "name", "config", "choices", "overrides",
+    "used", "format", "device", "executor", "divergence", "diverged", "privacy", "published",
+    "versions", "sites",
+} - {LOCAL_LOSS}  # fmt: skip
+
+
+class RoundMetricLog:
+    """Collects the metric values that one client or the server logs in a round."""
+
+    def __init__(self) -> None:
+        self._values: dict[str, list[float]] = {}
+
+    def add(self, values: Mapping[str, Any]) -> None:
+        """Record one value for each name."""
+        for name, value in values.items():
+            column_values = self._values.setdefault(to_column_name(name), [])
+            column_values.append(convert_metric_to_float(name, value))
+
+    def compute_means(self) -> dict[str, float]:
+        """Return the mean of each column's values."""
+        return {column: sum(values) / len(values) for column, values in self._values.items()}
 
 
 @dataclass(eq=False, repr=False)
@@ -236,3 +262,23 @@ def _set_field_once(participant: Client | Server, role: str, name: str, value: A
     }
     remedy = advice.get(name, f"keep the value in {role}.state[{name!r}]")
     raise MethodError(f"{role}.{name} cannot be assigned; {remedy}")
+
+
+def to_column_name(name: str) -> str:
+    """Return the column name for a logged metric; raise MethodError if reserved or invalid."""
+    if name in _RESERVED_NAMES or name.startswith(_EVALUATION_PREFIXES) or not name.isidentifier():
+        raise MethodError(
+            f"log() got the name {name!r}, which the run uses itself or which is no identifier;"
+            " choose another name, or log(loss=...) for the training loss"
+        )
+    return LOCAL_LOSS if name == "loss" else name
+
+
+def convert_metric_to_float(name: str, value: Any) -> float:
+    """Convert a number or a one-element tensor to a float; else raise MethodError with `name`."""
+    if isinstance(value, Tensor) and value.numel() == 1:
+        return float(value.detach())
+    if not isinstance(value, Real):
+        kind = f"tensor {[*value.shape]}" if isinstance(value, Tensor) else type(value).__name__
+        raise MethodError(f"the metric {name} is a {kind}, and must be one number")
+    return float(value)

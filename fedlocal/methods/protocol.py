@@ -1,4 +1,4 @@
-"""The run settings that apply both to a `fedlocal.Method` and to the built-in strategies."""
+"""The run settings that apply to a `fedlocal.Method`, and the diagnostics of their use."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields
@@ -16,6 +16,43 @@ from fedlocal.slots.strategy import sum_l2_weight_decay
 
 # The components that have a counterpart in `torch.optim`.
 OPTIMIZERS = SGD, Momentum, Adam, AdamW
+
+# Diagnostics: internal log entries that report what a hook did, and never become columns.
+UPDATED_STATISTICS = "_updated_statistics"
+UNFROZE_PARAMETERS = "_unfroze_parameters"
+AVERAGED_REPLIES = "_averaged_replies"
+STEPPED_OPTIMIZER = "_stepped_optimizer"
+READ_LR = "_read_rate"
+SCHEDULED_STEPS = "_scheduled_steps"
+MEAN_LR = "_mean_rate"
+UNCOUNTED_STEPS = "_trained_without_steps"
+CUSTOM_DATA = "_trained_without_data"
+CUSTOM_LR = "_trained_without_rate"
+COUNTED_TWICE = "_counted_twice"
+SKIPPED_ALL_STEPS = "_skipped_all_steps"
+CHANGED_LR = "_changed_rate"
+READ_LR_ONCE = "_held_rate"
+CUSTOM_SAMPLER = "_trained_without_sampler"
+# The number of examples that incomplete batches lack.
+MISSING_EXAMPLES = "_unfilled_examples"
+# The number of batches that a client has taken from its sequence.
+TAKEN_BATCHES = "_taken_batches"
+# The diagnostics of which the server keeps the maximum over a round's clients.
+DIAGNOSTICS = {
+    UPDATED_STATISTICS,
+    UNFROZE_PARAMETERS,
+    STEPPED_OPTIMIZER,
+    READ_LR,
+    SCHEDULED_STEPS,
+    UNCOUNTED_STEPS,
+    CUSTOM_DATA,
+    CUSTOM_LR,
+    COUNTED_TWICE,
+    SKIPPED_ALL_STEPS,
+    CHANGED_LR,
+    READ_LR_ONCE,
+    CUSTOM_SAMPLER,
+}
 
 
 @dataclass(frozen=True)

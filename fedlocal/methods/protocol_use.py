@@ -8,8 +8,13 @@ from typing import Any
 from torch import nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from fedlocal.methods.errors import MethodError
-from fedlocal.methods.logs import (
+from fedlocal.methods.optimizers import (
+    StepSchedule,
+    find_active_lr_schedule,
+    has_non_finite_gradient,
+)
+from fedlocal.methods.packing import Packed, is_dense, unpack_view
+from fedlocal.methods.protocol import (
     AVERAGED_REPLIES,
     CHANGED_LR,
     COUNTED_TWICE,
@@ -22,13 +27,8 @@ from fedlocal.methods.logs import (
     STEPPED_OPTIMIZER,
     UNCOUNTED_STEPS,
 )
-from fedlocal.methods.optimizers import (
-    StepSchedule,
-    find_active_lr_schedule,
-    has_non_finite_gradient,
-)
-from fedlocal.methods.packing import Packed, is_dense, unpack_view
 from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.utils.checks import MethodError
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.user_code import read_signature
 

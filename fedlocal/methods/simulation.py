@@ -16,7 +16,6 @@ from fedlocal.data.clients.sequences import BatchOrder
 from fedlocal.data.held_out import HeldOut
 from fedlocal.data.lazy.sources import DataOrigin, ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
-from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookRunner
 from fedlocal.methods.messages import UpdateLink, find_constant_tensors
 from fedlocal.methods.method import Method, WidenedLoss, are_replies_trained_models
@@ -24,7 +23,7 @@ from fedlocal.methods.optimizers import RoundSteps
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.methods.state.setup_objects import SetupObjectIndex, index_shared_objects
-from fedlocal.objective.scoring.settings import OPEN_DECISION, Decision
+from fedlocal.objective.scoring.decision import OPEN_DECISION, Decision
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
 from fedlocal.rounds.evaluations.scoring import ClientScore, Evaluate
@@ -34,6 +33,7 @@ from fedlocal.rounds.goal import Goal, KeepBest
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Period
 from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.checks import MethodError
 
 # The scores of one client's model by set: "train", "test", "validation", "attack" for the examples
 # with a backdoor's trigger, and "client" for the client's own test examples.

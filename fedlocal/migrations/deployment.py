@@ -5,8 +5,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fedlocal.migrations.releases import parse_release
-from fedlocal.migrations.rules import LOST_CLIENTS_RULE, RULES, has_lost_clients
+from fedlocal.migrations.rules import LOST_CLIENTS_RULE, RULES, has_lost_clients, parse_release
 
 Content = dict[str, Any]
 

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 from zipfile import BadZipFile
 
-from fedlocal.migrations.releases import parse_release
 from fedlocal.migrations.rules import (
     LOST_CLIENTS_RULE,
     RULES,
@@ -24,6 +23,7 @@ from fedlocal.migrations.rules import (
     SPLIT_RULE,
     has_lost_clients,
     list_later_corrections,
+    parse_release,
 )
 from fedlocal.migrations.settings import translate_targets
 from fedlocal.utils.files.checksums import verify_checksum

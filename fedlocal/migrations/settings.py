@@ -13,14 +13,17 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.migrations.names import translate_target
-from fedlocal.migrations.releases import Release, has_all_keys, infer_writer_version, parse_release
 from fedlocal.migrations.rules import (
     KEPT_UNLESS_LISTED,
     RULES,
     SHOWN_BY_DIGEST,
+    Release,
+    has_all_keys,
     has_default_drift_rate,
+    infer_writer_version,
     list_superseded_rules,
     may_need_more_gradients,
+    parse_release,
 )
 from fedlocal.utils.files.run_layout import STATE
 from fedlocal.utils.flat_config import flatten

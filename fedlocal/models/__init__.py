@@ -8,7 +8,6 @@ The models defined here have no in-place operations, so `torch.func` can run man
 from torch's global generator: seed it.
 """
 
-from fedlocal.models.adaptation import batch_norm_to_group_norm
 from fedlocal.models.causal import CausalLM, TextClassifier, causal_lm
 from fedlocal.models.convolutional import (
     cnn,
@@ -19,9 +18,8 @@ from fedlocal.models.convolutional import (
     text_cnn,
     vgg11_cifar,
 )
-from fedlocal.models.decoder import gpt
-from fedlocal.models.libraries import timm, torchvision
-from fedlocal.models.sequences import char_gru, char_lstm, char_transformer
+from fedlocal.models.libraries import batch_norm_to_group_norm, timm, torchvision
+from fedlocal.models.sequences import char_gru, char_lstm, char_transformer, gpt
 from fedlocal.models.simple import linear, logistic, mlp
 
 __all__ = [

@@ -2,10 +2,9 @@
 
 from fedlocal.objective.checks.rowwise_check import padding_is_exact
 from fedlocal.objective.construction import BuiltObjective, build_objective, check_test_set
+from fedlocal.objective.gradients import clip_to_norm
 from fedlocal.objective.layout import Layout
-from fedlocal.objective.objective import Loss, Objective
-from fedlocal.objective.options import StepOptions
-from fedlocal.objective.steps.differentiation import clip_to_norm
+from fedlocal.objective.objective import Loss, Objective, StepOptions
 
 __all__ = [
     "BuiltObjective",

@@ -13,7 +13,6 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.dry_run import copy_model_sharing_frozen
 from fedlocal.objective.loss_context import (
     ForwardPass,
     LossContext,
@@ -21,6 +20,7 @@ from fedlocal.objective.loss_context import (
     record_layers,
     takes_context,
 )
+from fedlocal.objective.network.model import copy_model_sharing_frozen
 from fedlocal.slots.mixing import ClassMeans
 
 CLASS_MEANS_NAME = "class_means"

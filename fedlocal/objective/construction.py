@@ -12,25 +12,25 @@ from torch import Tensor, nn
 from fedlocal.data.clients.batches import BatchSize
 from fedlocal.data.clients.clients import Clients
 from fedlocal.objective.augment import NoAugment, detect_per_pixel_targets
-from fedlocal.objective.checks.accumulation_check import (
-    ACCUMULATION_CHECK,
-    check_gradient_accumulation,
-)
 from fedlocal.objective.checks.batch_checks import (
     check_buffers_not_complex,
     check_evaluation_examples,
     detect_training_side_effects,
+    ensure_stateless_evaluation,
     inspect_context_loss,
     list_running_statistic_names,
 )
 from fedlocal.objective.checks.dry_run import (
     DryRun,
-    copy_model_sharing_frozen,
     make_equal_size_batch_slices,
     retry_with_smaller_batches,
     run_check_or_skip_on_oom,
 )
-from fedlocal.objective.checks.gradient_check import check_gradient_matches_backward
+from fedlocal.objective.checks.gradient_check import (
+    ACCUMULATION_CHECK,
+    check_gradient_accumulation,
+    check_gradient_matches_backward,
+)
 from fedlocal.objective.checks.layer_keywords import warn_of_misleading_layer_keywords
 from fedlocal.objective.checks.model_traits import ModelTraits, check_frozen_unchanged
 from fedlocal.objective.checks.rowwise_check import (
@@ -51,23 +51,21 @@ from fedlocal.objective.criteria import place_loss
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.loss_context import takes_context
-from fedlocal.objective.network.attributes import (
-    exclude_torchmetrics_paths,
-    restore_attributes_on_exit,
-)
-from fedlocal.objective.network.evaluation_state import (
-    ensure_stateless_evaluation,
-    has_only_builtin_layers,
-)
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.model import (
+    copy_model_sharing_frozen,
     copy_sharing_tensors,
+    has_only_builtin_layers,
     set_train_mode,
     split_shared_and_personal,
 )
-from fedlocal.objective.network.writes import Writes, refuse_stateful_attribute
-from fedlocal.objective.objective import Loss, Objective
-from fedlocal.objective.options import ModelOptions, StepOptions
+from fedlocal.objective.network.writes import (
+    Writes,
+    exclude_torchmetrics_paths,
+    refuse_stateful_attribute,
+    restore_attributes_on_exit,
+)
+from fedlocal.objective.objective import Loss, ModelOptions, Objective, StepOptions
 from fedlocal.objective.placement import (
     ChosenLoss,
     Examples,

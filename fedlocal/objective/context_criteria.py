@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from fedlocal.objective.class_criteria import TORCH_IGNORE_INDEX, Classes
+from fedlocal.objective.criteria import TORCH_IGNORE_INDEX, Classes
 from fedlocal.objective.loss_context import LossContext
 from fedlocal.utils.checks import check_number
 

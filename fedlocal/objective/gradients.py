@@ -3,10 +3,16 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
+from torch.func import debug_unwrap
 
 from fedlocal.objective.precision import Precision
-from fedlocal.vectors.trees import Tree, is_absent, take
+from fedlocal.vectors.lengths import l2_norm
+from fedlocal.vectors.trees import Tree, is_absent, take, tree_map
+
+# Parameters with respect to which a gradient is taken: shared [P], and personal [Q] or ().
+Point = tuple[Tensor, Tree]
 
 
 class LocalParts(NamedTuple):
@@ -119,3 +125,47 @@ class Gradients(NamedTuple):
     sequential_reason: str = ""
     in_context: bool = False
     targets: Callable[[Batch], Tensor] = lambda batch: batch.indices.new_ones(())
+
+
+def is_torch_func_wrapped(tensor: Tensor) -> bool:
+    """Return whether a tensor is wrapped by a torch.func transform, such as vmap."""
+    return debug_unwrap(tensor, recurse=False) is not tensor
+
+
+def add_l2_gradient(grad: StepGradient, l2: float, point: Point) -> StepGradient:
+    """Return `grad` plus the gradient of the L2 penalty, which is `l2` times the parameters.
+
+    `point` is the pair of the shared and the personal parameter vectors.
+    """
+    shared, personal = tree_map(lambda g, at: g + l2 * at, (grad.shared, grad.personal), point)
+    return grad._replace(shared=shared, personal=personal)
+
+
+def clip_joint_norm(grad: StepGradient, max_norm: float) -> dict[str, Tree]:
+    """Clip the shared and the personal gradient so that their joint norm is at most `max_norm`.
+
+    Returns:
+        The clipped gradients under the keys "shared" and, if there are personal parameters,
+        "personal".
+    """
+    if is_absent(grad.personal):
+        return {"shared": clip_to_norm(grad.shared, max_norm)}
+    whole = clip_to_norm(torch.cat([grad.shared, grad.personal]), max_norm)
+    shared, personal = whole.split([len(grad.shared), len(grad.personal)])
+    return {"shared": shared, "personal": personal}
+
+
+def clip_to_norm(grad: Tensor, norm: float) -> Tensor:
+    """Clip a gradient [P] so that its Euclidean norm is at most `norm`.
+
+    A zero gradient stays zero, and norm = inf clips nothing. If the gradient's norm overflows, the
+    result is NaN and not zero, so that divergence is visible.
+
+    Reference: Pascanu, Mikolov, Bengio. On the difficulty of training recurrent neural networks.
+    2013. https://arxiv.org/abs/1211.5063
+
+    >>> clip_to_norm(torch.tensor([3.0, 4.0]), 1.0), clip_to_norm(torch.zeros(2), 1.0)
+    (tensor([0.6000, 0.8000]), tensor([0., 0.]))
+    """
+    grad_norm = l2_norm(grad)
+    return grad * torch.where(grad_norm.isinf(), torch.nan, torch.clamp(norm / grad_norm, max=1.0))

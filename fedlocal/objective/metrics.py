@@ -14,8 +14,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.objective.accuracy import (
+from fedlocal.objective.scoring.decision import (
     PredictionRule,
+    Scoring,
     are_predictions_valid,
     compute_valid_label_mask,
     convert_targets_to_labels,
@@ -25,7 +26,6 @@ from fedlocal.objective.accuracy import (
     select_scores_and_labels,
 )
 from fedlocal.objective.scoring.evidence import has_one_output_per_target
-from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.machine.device import to_float64
 

@@ -9,10 +9,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.arrays import match_device_and_float_dtype
+from fedlocal.data.arrays import match_device_and_float_dtype, suggest_streaming_on_oom
 from fedlocal.data.clients.clients import Clients
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.memory_check import suggest_streaming_on_oom
 from fedlocal.data.pixels import Scale
 from fedlocal.objective.checks.batch_checks import (
     check_all_targets,
@@ -21,7 +20,6 @@ from fedlocal.objective.checks.batch_checks import (
 )
 from fedlocal.objective.checks.dry_run import (
     DryRun,
-    copy_model_sharing_frozen,
     retry_with_smaller_batches,
     run_check_or_skip_on_oom,
 )
@@ -36,28 +34,28 @@ from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.loss_context import drop_context_argument, warn_of_unannotated_context
 from fedlocal.objective.losses import cross_entropy, squared_error
-from fedlocal.objective.network.evaluation_state import (
-    check_eval_keeps_frozen_weights,
-    rebind_parameters_as_views,
-)
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import (
+    FrozenParameterGuard,
     clone_shared_frozen_parameters,
     compute_frozen_checksums,
+    copy_sharing_frozen,
+    find_shareable_frozen_parameters,
 )
 from fedlocal.objective.network.model import (
     check_model,
     check_parameter_dtype,
     check_parameter_values,
+    copy_model_sharing_frozen,
     copy_model_to_device,
     copy_with_separate_parameters,
     freeze_parameters,
+    has_custom_train_method,
     parse_dtype,
     split_shared_and_personal,
 )
 from fedlocal.objective.network.upcasting import list_upcast_parameters
-from fedlocal.objective.objective import Loss
-from fedlocal.objective.options import ModelOptions, StepOptions
+from fedlocal.objective.objective import Loss, ModelOptions, StepOptions
 from fedlocal.objective.steps.batch_reader import Trimming
 from fedlocal.slots.adapters import Adapters
 from fedlocal.slots.component import find_custom_components
@@ -290,3 +288,47 @@ def _compute_sample_output(dry_run: DryRun, size: int) -> Tensor:
     model = copy_model_sharing_frozen(dry_run.model).eval()
     with torch.no_grad():
         return replace(dry_run, model=model).select(slice(size)).compute_output()
+
+
+def rebind_parameters_as_views(model: nn.Module, spec: ParamSpec, flat_parameters: Tensor) -> None:
+    """Turn a model's parameters into views of the flat vector `flat_parameters`, to save memory.
+
+    `flat_parameters` [P] must hold the parameters' values in the layout `spec`. Nothing changes if
+    `flat_parameters` is not on the CPU, or if a layer overrides `train()`.
+    """
+    # A GPU's kernels may need aligned weights, and a custom `train()` may write to parameters.
+    if not flat_parameters.is_cpu or has_custom_train_method(model):
+        return
+    parameters = dict(model.named_parameters())
+    for name, view in spec.named(flat_parameters).items():
+        one = parameters[name]
+        if type(one) is nn.Parameter and (one.dtype, one.stride()) == (view.dtype, view.stride()):
+            one.data = view
+
+
+@torch.no_grad()
+def check_eval_keeps_frozen_weights(model: nn.Module) -> None:
+    """Raise ValueError if switching a model to eval mode changes a frozen parameter.
+
+    This happens when a layer merges LoRA weights in `eval()`. All copies of the model share the
+    frozen parameters, so the change would corrupt their results.
+    """
+    if not has_custom_train_method(model) or not (
+        frozen := find_shareable_frozen_parameters(model)
+    ):
+        return
+    trial = copy_sharing_frozen(model)
+    copies = find_shareable_frozen_parameters(trial)
+    with FrozenParameterGuard(trial) as barrier:
+        trial.train()
+        for parameter in (one for one in trial.parameters() if one.requires_grad):
+            # Untrained adapters are zero, so merging them would change nothing.
+            parameter += 0.02
+        trial.eval()
+    for name, parameter in frozen.items():
+        is_replaced = copies[name].data_ptr() != parameter.data_ptr()
+        if name in barrier.changed or (is_replaced and not torch.equal(copies[name], parameter)):
+            raise ValueError(
+                f"the model's eval() changes the frozen parameter {name}, so its scores would be"
+                " wrong; turn that off, as merge_weights=False does for the layers of loralib"
+            )

@@ -11,27 +11,26 @@ from omegaconf import DictConfig
 from torch import Tensor, nn
 
 from fedlocal.builders.preprocessing import ImageReading, read_image_format
-from fedlocal.data.loaders.vision.image_cache import convert_to_array, crop, read_rgb, stretch
+from fedlocal.data.loaders.vision.image_files import convert_to_array, read_rgb
 from fedlocal.data.loaders.vision.imagefolder import is_hidden
-from fedlocal.data.pixels import Pixels, standardize_uint8_images
+from fedlocal.data.pixels import Pixels, crop, standardize_uint8_images, stretch
 from fedlocal.data.tables.columns import Frame, format_name_list
 from fedlocal.data.tables.files.frames import read_table_file
 from fedlocal.data.tables.preparation import (
     Preparation,
+    log_schema_warnings,
     read_table_preprocessing,
     tabulate_class_predictions,
 )
-from fedlocal.data.tables.schema_check import log_schema_warnings
 from fedlocal.data.tables.sheets import add_location_to_cell_errors
-from fedlocal.objective.accuracy import convert_to_logits
+from fedlocal.objective.scoring.decision import Scoring, convert_to_logits
 from fedlocal.objective.scoring.evidence import (
     are_outputs_in_unit_range,
     compute_perturbed_outputs,
     is_in_unit_range,
     sums_to_one,
 )
-from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.runs.scoring_record import read_scoring_record
+from fedlocal.runs.results.result_files import read_scoring_record
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.files.checksums import verify_checksum
 from fedlocal.utils.files.run_layout import IMAGE_FORMAT, MODEL, PREPARATION, SCORING

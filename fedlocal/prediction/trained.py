@@ -3,29 +3,19 @@
 import csv
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import torch
 from omegaconf import DictConfig, OmegaConf
 from safetensors.torch import load_file
 from torch import nn
 
 from fedlocal.builders.initial_weights import load_weights
-from fedlocal.builders.model import (
-    build_image_normalization_kwargs,
-    build_model_factory,
-    has_client_id_parameter,
-    select_model_arguments,
-)
-from fedlocal.data.pixels import Pixels
 from fedlocal.data.tables.columns import format_name_list
-from fedlocal.objective.criteria import BinaryCrossEntropy
-from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.prediction.checkpoint_model import export_checkpoint_for_prediction
+from fedlocal.objective.scoring.decision import Scoring
+from fedlocal.prediction.checkpoints import build_untrained_model, export_checkpoint_for_prediction
 from fedlocal.prediction.new_examples import (
     PredictionInputs,
     compute_prediction_outputs,
@@ -33,11 +23,10 @@ from fedlocal.prediction.new_examples import (
     read_preprocessing,
 )
 from fedlocal.report.runs import find_folders_containing, read_runs
-from fedlocal.runs.results.method_result import get_client_model_path
-from fedlocal.runs.results.model_files import check_not_adapter_only
+from fedlocal.runs.results.model_files import get_client_model_path, read_site_model_info
+from fedlocal.runs.results.pretrained import check_not_adapter_only
 from fedlocal.runs.results.result_files import read_client_names
-from fedlocal.runs.results.site_folder import read_site_model_info
-from fedlocal.settings.target_lookup import build_callable, working_directory_on_sys_path
+from fedlocal.settings.user_modules import working_directory_on_sys_path
 from fedlocal.utils.checks import check_types
 from fedlocal.utils.files.checksums import verify_checksum
 from fedlocal.utils.files.run_layout import (
@@ -246,37 +235,6 @@ def _load_model(path: Path, cfg: DictConfig, inputs: PredictionInputs, client: i
     load_weights(model.float(), path)
     # After loading: `eval()` may cache values of the weights.
     return model.eval()
-
-
-def build_untrained_model(
-    cfg: DictConfig,
-    shape: tuple[int, ...],
-    outputs: int,
-    num_tokens: int | None = None,
-    client: int = 0,
-    scaling: Pixels | None = None,
-) -> nn.Module:
-    """Build a run's model from the sizes of its data.
-
-    Args:
-        cfg: The run's configuration.
-        shape: The shape of an example.
-        outputs: The number of classes, or of regression targets.
-        num_tokens: The size of the vocabulary, for text.
-        client: Selects the architecture if the clients have different ones.
-        scaling: The normalization of images.
-    """
-    binary = cfg.get("loss") and isinstance(build_callable("loss", cfg.loss), BinaryCrossEntropy)
-    sizes: list[Any] = [shape, 1 if binary and outputs == 2 else outputs]
-    if num_tokens is not None and "num_tokens" not in cfg.model:
-        sizes.append(num_tokens)
-    model_kwargs = {"client_id": client} if has_client_id_parameter(cfg) else {}
-    model_kwargs |= build_image_normalization_kwargs(cfg, scaling)
-    # As in the run: the file lacks random tensors that are no part of the model's state_dict.
-    with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(cfg.get("seed") or 0)
-        make_model = partial(build_model_factory(cfg), **model_kwargs)
-        return make_model(*select_model_arguments(make_model, sizes))
 
 
 def _resolve_client_index(

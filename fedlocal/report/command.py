@@ -36,23 +36,27 @@ def main(arguments: list[str] | None = None) -> None:
     ignore_stdio_errors(BrokenPipeError)
     options = _build_parser().parse_args(arguments)
     # These take a second to import, which --help need not wait for.
+    from fedlocal.report.analysis.metrics import ALL_AXES, is_evaluation_metric
     from fedlocal.report.analysis.results import (
         explain_unknown_direction,
         get_metric_direction,
         set_metric_directions,
     )
-    from fedlocal.report.analysis.series import ALL_AXES, is_evaluation_metric
+    from fedlocal.report.figures.layout import build_palette
     from fedlocal.report.figures.plots import draw_paper_figure
-    from fedlocal.report.figures.styles import build_palette
     from fedlocal.report.folder import record_requested_file
-    from fedlocal.report.overview import show_report, show_winner_command
     from fedlocal.report.report import ReportOptions, build_report
+    from fedlocal.report.runs import read_all_runs
     from fedlocal.report.selection.baselines import filter_runs
-    from fedlocal.report.selection.unfinished import read_all_runs
     from fedlocal.report.show import show_published_comparisons, show_table
     from fedlocal.report.tabular.results import build_paper_tables
     from fedlocal.report.tabular.table import write_table
-    from fedlocal.report.write import list_outdated_comparison_notes, write_report
+    from fedlocal.report.write import (
+        list_outdated_comparison_notes,
+        show_report,
+        show_winner_command,
+        write_report,
+    )
 
     try:
         clock: dict[str, Any] = {} if options.clock is None else {"path": options.clock}

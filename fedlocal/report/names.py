@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 
-from fedlocal.report.analysis.series import COSTS, METRICS, REGION_COSTS
+from fedlocal.report.analysis.metrics import COSTS, METRICS, REGION_COSTS
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.settings import (
     NAME,
@@ -21,7 +21,7 @@ from fedlocal.report.settings import (
 )
 from fedlocal.rounds.evaluations.columns import FILE_UNITS_SUFFIX
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.package_shadowing import INSTALL_ROOT
+from fedlocal.utils.imports import INSTALL_ROOT
 
 METRIC_LABELS = {
     **METRICS,

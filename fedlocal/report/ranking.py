@@ -10,25 +10,23 @@ from fedlocal.report.analysis.clocks import (
     describe_clock,
     describe_downloads,
 )
+from fedlocal.report.analysis.metrics import Row, describe_seeds_and_folds, list_logged_metrics
 from fedlocal.report.analysis.results import (
     Target,
     has_stopped_at_target,
     read_cost,
     summarize_cost,
 )
-from fedlocal.report.analysis.series import Row, describe_seeds_and_folds, list_logged_metrics
 from fedlocal.report.analysis.uncertainty import MetricSample, compare_paired, is_indistinguishable
-from fedlocal.report.figures.layout import Plot
+from fedlocal.report.figures.layout import MAX_PANELS, Plot
 from fedlocal.report.figures.plots import build_metric_plot
-from fedlocal.report.figures.styles import MAX_PANELS
 from fedlocal.report.names import DisplayNames
-from fedlocal.report.notes.keys import note_implied_keys
+from fedlocal.report.notes.protocols import note_implied_keys
 from fedlocal.report.report import Report
 from fedlocal.report.runs import FinishedRun, is_unfinished, list_logged_values
 from fedlocal.report.selection.columns import ComparisonKeys, is_condition_key
 from fedlocal.report.selection.groups import Group, list_settings
 from fedlocal.report.settings import UNFINISHED
-from fedlocal.report.tabular.chosen_values import describe_tuning
 from fedlocal.report.tabular.columns import (
     build_result_column,
     build_setting_columns,
@@ -36,6 +34,7 @@ from fedlocal.report.tabular.columns import (
     explain_deviations,
     format_number,
 )
+from fedlocal.report.tabular.results import describe_tuning
 from fedlocal.report.tabular.table import Column, Table, list_breaks
 from fedlocal.utils.text import format_count
 

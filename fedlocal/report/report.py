@@ -6,8 +6,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal.report.analysis import comparable, tuning
+from fedlocal.report.analysis import metrics, tuning
 from fedlocal.report.analysis.clocks import describe_time_source
+from fedlocal.report.analysis.metrics import AXES, read_selected_scores
 from fedlocal.report.analysis.predictions import split_groups_by_test_client
 from fedlocal.report.analysis.results import (
     TARGET_COSTS,
@@ -17,14 +18,13 @@ from fedlocal.report.analysis.results import (
     find_common_target,
     list_budget_notes,
 )
-from fedlocal.report.analysis.series import AXES, read_selected_scores
 from fedlocal.report.choices import Choice
 from fedlocal.report.figures.heat_maps import choose_heat_map_keys, choose_heat_map_metric
-from fedlocal.report.figures.styles import FigureOptions, Palette, build_palette
+from fedlocal.report.figures.layout import FigureOptions, Palette, build_palette
 from fedlocal.report.names import DisplayNames, name_own_methods, parse_labels
 from fedlocal.report.notes import protocols
 from fedlocal.report.notes import runs as run_notes
-from fedlocal.report.notes.keys import note_identical_weights, note_unapplied_keys
+from fedlocal.report.notes.protocols import note_identical_weights, note_unapplied_keys
 from fedlocal.report.notes.runs import note_provenance, note_superseded_rules
 from fedlocal.report.runs import FinishedRun, add_to_summary
 from fedlocal.report.selection import baselines, versions
@@ -256,7 +256,7 @@ def _prepare_runs(
         from fedlocal.report.analysis.clocks import retime_runs
 
         runs, clock_notes = retime_runs(runs, options.clock)
-    runs, metric_notes = comparable.drop_incomparable_metrics(mark_per_strategy_keys(runs))
+    runs, metric_notes = metrics.drop_incomparable_metrics(mark_per_strategy_keys(runs))
     runs, data_notes = versions.mark_data_versions(
         versions.mark_code_versions(runs, versions.load_records(runs))
     )
@@ -294,7 +294,7 @@ def _build_display_names(
         names,
         custom_labels=parse_labels(label_arguments, allowed),
         percent=percent,
-        standardized=comparable.find_standardized_columns(run.summary for run in runs),
+        standardized=metrics.find_standardized_columns(run.summary for run in runs),
         time_kind=describe_time_source(runs),
     )
 
@@ -316,7 +316,7 @@ def _choose_target(groups: list[Group], requested: float | None) -> tuple[Target
     goal = find_common_target(groups)
     has_accuracy = automatic is not None or any(group.diverged for group in groups)
     if goal and (
-        goal.metric != comparable.choose_accuracy_metric(groups) or (goal.value and has_accuracy)
+        goal.metric != metrics.choose_accuracy_metric(groups) or (goal.value and has_accuracy)
     ):
         return goal, "goal.target of the runs"
     return automatic, AUTOMATIC_TARGET

@@ -11,8 +11,7 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.filesize import decimal
 
-from fedlocal.report.analysis.comparable import find_standardized_columns, is_main_error
-from fedlocal.report.analysis.series import Row
+from fedlocal.report.analysis.metrics import Row, find_standardized_columns, is_main_error
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.runs import read_run
 from fedlocal.report.selection.groups import Group

@@ -32,10 +32,14 @@ class SweepReport(Callback):
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
         """Write the tables and figures of the jobs."""
         # Every command imports this file, and few end a sweep.
-        from fedlocal.report.overview import show_report, show_winner_command
         from fedlocal.report.report import ReportOptions, build_report
         from fedlocal.report.runs import find_folders_containing, read_runs
-        from fedlocal.report.write import list_outdated_comparison_notes, update_report
+        from fedlocal.report.write import (
+            list_outdated_comparison_notes,
+            show_report,
+            show_winner_command,
+            update_report,
+        )
 
         folder = Path(config.hydra.sweep.dir)
         if find_folders_containing([folder], SUMMARY):

@@ -1,14 +1,20 @@
-"""Files of a report: tables, curves, heat map and, on request, a page."""
+"""Write a whole report to its folder, and print it on the terminal."""
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import chain
+from math import isclose
 from pathlib import Path
+from typing import Any
 
+from fedlocal.migrations import read_stored
+from fedlocal.report.analysis.metrics import Row
 from fedlocal.report.analysis.predictions import (
     list_prediction_metrics,
     split_groups_by_test_client,
 )
 from fedlocal.report.analysis.results import TARGET_COSTS, Measure
-from fedlocal.report.analysis.series import Row
 from fedlocal.report.figures.drawing import WIDE_INCHES, draw_plot
 from fedlocal.report.figures.heat_maps import build_heat_maps, draw_heat_maps
 from fedlocal.report.figures.plots import (
@@ -18,9 +24,18 @@ from fedlocal.report.figures.plots import (
     draw_training_curves,
 )
 from fedlocal.report.folder import has_report, replace_report_files
-from fedlocal.report.ranking import build_answer, build_target_plot
+from fedlocal.report.notes.protocols import note_implied_keys
+from fedlocal.report.ranking import build_answer, build_target_plot, rank_configurations
 from fedlocal.report.report import Report
-from fedlocal.report.tabular.chosen_values import build_chosen_table, tabulate_candidates
+from fedlocal.report.runs import FinishedRun, read_hydra_yaml
+from fedlocal.report.selection.groups import Caveat, has_grown_loss
+from fedlocal.report.settings import count_combinations, flatten_config_to_strings, list_varied_keys
+from fedlocal.report.show import (
+    RUN_COLUMNS,
+    print_metrics_table,
+    show_published_comparisons,
+    show_table,
+)
 from fedlocal.report.tabular.csv_files import (
     tabulate_groups,
     tabulate_runs,
@@ -30,17 +45,30 @@ from fedlocal.report.tabular.csv_files import (
 from fedlocal.report.tabular.published import build_published_table, tabulate_published
 from fedlocal.report.tabular.results import (
     PaperTables,
+    build_chosen_table,
     build_client_table,
     build_cost_table,
     build_group_table,
+    build_paper_tables,
     build_run_table,
+    tabulate_candidates,
 )
 from fedlocal.report.tabular.table import Table, to_markdown, write_table
+from fedlocal.settings.known_keys import MATCHED_JOBS
+from fedlocal.settings.overrides import is_under_any_key, override_key, read_search_path
+from fedlocal.settings.per_strategy import PER_STRATEGY, drop_per_strategy_overrides
 from fedlocal.utils.files.checksums import digest_json
 from fedlocal.utils.files.reading import read_modification_time
-from fedlocal.utils.files.run_layout import CURVES, SUMMARY
+from fedlocal.utils.files.run_layout import CURVES, ORIGIN, SUMMARY
+from fedlocal.utils.machine.systems import format_command
+from fedlocal.utils.outputs import show_lines
 from fedlocal.utils.source_code import get_version_with_source_hash
-from fedlocal.utils.text import escape_markdown
+from fedlocal.utils.text import escape_markdown, format_count
+
+# With more conditions, a ranking is printed as one line for each.
+MAX_RANKED_CONDITIONS = 4
+# Keys that belong to one job of a sweep.
+_JOB_KEYS = ("seed", "hydra", MATCHED_JOBS)
 
 
 def write_report(
@@ -144,3 +172,119 @@ def _draw_figures(report: Report, folder: Path) -> None:
     if report.heat_map_keys is not None:
         maps = build_heat_maps(report.groups, report.heat_map_keys, report.metric, report.names)
         draw_heat_maps(maps, folder / "heat.png")
+
+
+def show_report(report: Report, folder: Path) -> None:
+    """Print the shared settings, a table of results, its notes, and the folder of the report.
+
+    Runs that differ only in seed and fold are averaged into one row. With a stated target, a
+    ranking replaces the final values, unless the runs continue past their goal.
+    """
+    names = report.names
+    runs = report.runs
+    shown = [key for key in report.run_keys if key not in report.implied_keys]
+    settings = [{key: run.get_setting(key) for key in shown} for run in runs]
+    settings = names.merge_method_keys(settings)
+    settings = [{key: names.format_value(key, row[key]) for key in row} for row in settings]
+    rows = [row | one for row, one in zip(settings, tabulate_runs(runs, []), strict=True)]
+    lengths = [key for key in ("round", "local_steps", "tokens") if key in rows[0]]
+    keys = ["run", *settings[0], *lengths]
+    texts = [{key: str(row[key]) for key in keys} for row in rows]
+    shows_means = len(report.groups) < len(runs) and any(group.size > 1 for group in report.groups)
+    continues = any(run.get_setting("goal.stop") == "false" for run in runs)
+    shows_final_values = continues or not report.has_stated_target
+    shows_runs = shows_final_values and not shows_means and not report.tuned_keys
+    constant = [key for key in keys if count_combinations(texts, [key]) == 1]
+    shared = {key: rows[0][key] for key in constant if texts[0][key]}
+    show_lines(filter(None, [_describe_shared_settings(shared, len(runs))]))
+    if shows_runs:
+        for row, run in zip(rows, runs, strict=True):
+            row["run"] += f" {Caveat.GROWN_LOSS.mark}" * has_grown_loss(run)
+        print_metrics_table(rows, list_varied_keys(texts), names)
+    elif shows_final_values:
+        show_table(build_paper_tables(report).results)
+    show_published_comparisons(report.published_comparisons, names)
+    if report.has_stated_target:
+        _show_ranking(report, folder, [] if shows_final_values else report.ranking_notes)
+    if report.tuned_keys:
+        print("Chosen values:")
+        show_table(build_chosen_table(report))
+    show_lines([f"{format_count(len(runs), 'run')} -> {folder}"])
+    if shows_runs:
+        show_lines(note_implied_keys(report.groups, report.implied_keys, names))
+        show_lines(report.run_table_notes)
+
+
+def show_winner_command(report: Report) -> None:
+    """Print the command of the fastest configuration, if the report has a single one."""
+    if report.has_stated_target and (command := format_winner_command(report)):
+        show_lines(["To run the fastest:", command])
+
+
+def _show_ranking(report: Report, folder: Path, notes: list[str]) -> None:
+    answer = build_answer(report)
+    if len(answer.outcomes) > MAX_RANKED_CONDITIONS:
+        title = f"{answer.title}, is in {folder / 'target.md'}. The winners:"
+        # No cell is shown, and so no mark needs its note.
+        notes = [note for note in notes if not note.startswith(Caveat.GROWN_LOSS.mark)]
+        show_lines([*notes, title, *answer.conclusions])
+    else:
+        show_lines([f"{answer.title}:"])
+        show_table(answer.table.add_notes(notes))
+        show_lines([*chain.from_iterable(answer.outcomes), answer.clock])
+
+
+def _describe_shared_settings(shared: Row, run_count: int) -> str:
+    """Format the values that all runs share as a line such as "all runs: K=8; ran 20 rounds".
+
+    >>> _describe_shared_settings({"metrics": "{mae:{_target_:fedlocal.MeanAbsoluteError}}"}, 1)
+    'metrics=[mae]'
+    """
+    # Built-in metrics without options are listed by their names.
+    metrics = re.sub(r":\{_target_:fedlocal\.[\w.]+\}", "", shared.get("metrics", ""))
+    if re.fullmatch(r"\{[\w,]+\}", metrics):
+        shared = shared | {"metrics": f"[{metrics[1:-1]}]"}
+    keys = [key for key in shared if key not in (*RUN_COLUMNS, PER_STRATEGY)]
+    settings = " ".join(f"{key}={shared[key]}" for key in keys)
+    nouns = {"round": "round", "local_steps": "local step"}
+    known = [key for key in nouns if shared.get(key) is not None]
+    length = " and ".join(format_count(shared[key], nouns[key]) for key in known)
+    text = "; ".join(filter(None, [settings, length and f"ran {length}"]))
+    return f"all runs: {text}" if text and run_count > 1 else text
+
+
+def format_winner_command(report: Report) -> str:
+    """Return the command; "" without a single condition and a winner from the command line."""
+    target, _, ((winner, *_), *other_conditions) = rank_configurations(report)
+    runs = winner.group.runs
+    has_commands = all((run.folder / ORIGIN).exists() for run in runs)
+    if other_conditions or not winner.can_win or not has_commands:
+        return ""
+    first, *others = (_list_overrides(run, report.options.clock or {}) for run in runs)
+    goal = [f"goal.target={float(target.value)}"]
+    if runs[0].get_setting("goal.metric") != target.metric:
+        goal = [f"goal.metric={target.metric}", "goal.mode=auto", *goal]
+    elif isclose(float(runs[0].get_setting("goal.target") or "nan"), target.value):
+        goal = []
+    # A fold, or a value that follows the seed, differs between the runs.
+    shared = [one for one in first if all(one in overrides for overrides in others)]
+    shared = [one for one in shared if override_key(one) not in map(override_key, goal)]
+    search_path = list[str]()
+    with suppress(KeyError, TypeError):
+        search_path = read_search_path(read_hydra_yaml(runs[0].folder, "hydra")["hydra"])
+    return format_command(["fedlocal", *shared, *goal, *search_path])
+
+
+def _list_overrides(run: FinishedRun, clock_changes: Mapping[str, Any]) -> list[str]:
+    """Return the overrides that started a run, with the changes of the report's clock."""
+    given = drop_per_strategy_overrides(read_stored("origin", run.folder / ORIGIN)["overrides"])
+    changes = flatten_config_to_strings({"clock": clock_changes})
+    replaced = (*_JOB_KEYS, *(["clock"] if "path" in clock_changes else changes))
+    kept = [one for one in given if not is_under_any_key(override_key(one), replaced)]
+    clock = [f"{key}={value}" for key, value in changes.items()]
+    if "path" in clock_changes:
+        return [*kept, "clock=fitted", *clock]
+    if any(x.startswith("clock.region_") for x in clock) and run.get_setting("clock") != "regions":
+        added = ("+" * one.startswith("clock.region_") + one for one in clock)
+        return [*kept, "clock._target_=fedlocal.RegionClock", *added]
+    return kept + clock

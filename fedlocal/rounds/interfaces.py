@@ -1,8 +1,19 @@
-"""The interfaces through which a round reaches its clients: a runtime, and a population."""
+"""The interfaces of a round: the run's setup, its runtime, and its population of clients.
+
+The constants of a run that the exchange of uploads and the server's step read.
+
+Store the server state once per region when one row per client would be too large.
+
+The global models (`anchor`), the outer optimizer's state and the last broadcast have a row for each
+client, but the clients of a region have equal rows. The loop over the rounds stores them as
+`SharedRows` while only fedlocal's own code reads them. Programs always see whole stacks, with the
+same bits.
+"""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sized
 from contextlib import AbstractContextManager
+from functools import cached_property
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -12,9 +23,10 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, FullBatch, Gradients, LocalParts
 from fedlocal.rounds.client.client import Client
-from fedlocal.rounds.client.trace_status import TraceStatus
+from fedlocal.rounds.client.monitors import MutationMonitor, TraceStatus
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.ledger import Ledger
+from fedlocal.rounds.messages.formats import MessageFormats
 from fedlocal.rounds.run_state import (
     Answers,
     Broadcast,
@@ -25,6 +37,7 @@ from fedlocal.rounds.run_state import (
     RunState,
     Upload,
 )
+from fedlocal.slots import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.trees import Tree
 
@@ -342,3 +355,40 @@ class SitePopulation(ABC):
             done: Number of finished rounds.
             every: Number of rounds between evaluations.
         """
+
+
+class RoundSetup(Protocol):
+    """The part of `Simulation` that needs neither data nor a loss; see there for the members.
+
+    A user's own training loop provides it too, and so shares the code of a round.
+    """
+
+    @property
+    def strategy(self) -> Strategy: ...
+    @cached_property
+    def watch(self) -> MutationMonitor: ...
+    @cached_property
+    def messages(self) -> MessageFormats: ...
+    @property
+    def start(self) -> Tensor: ...
+    @property
+    def seed(self) -> int: ...
+    @property
+    def clients(self) -> Sized: ...
+    @property
+    def population(self) -> object: ...
+    @property
+    def participation(self) -> float: ...
+    @property
+    def personal_steps(self) -> int: ...
+    @property
+    def extensions(self) -> tuple[Any, ...]: ...
+    @cached_property
+    def weight_counts(self) -> FloatArray: ...
+    @cached_property
+    def widths(self) -> IntArray: ...
+    def once[Value](self, function: Callable[[Any], Value]) -> Value: ...
+    def compute_learning_rates(self, plan: RoundPlan) -> FloatArray: ...
+    def compute_start_models(
+        self, received: Tensor, members: IntArray, round_index: int
+    ) -> Tensor: ...

@@ -17,18 +17,16 @@ from torch import Tensor
 
 from fedlocal.rounds.asynchronous import (
     ClientExchange,
-    apply_async_update,
-    run_round_of_async_updates,
-)
-from fedlocal.rounds.clock.arrivals import Event, EventKind, StoredClock
-from fedlocal.rounds.cohorts.cohort import plan_local_steps
-from fedlocal.rounds.in_flight import (
     InFlight,
+    apply_async_update,
     init_in_flight_state,
     plan_async_training,
     record_arrival,
     record_dispatch,
+    run_round_of_async_updates,
 )
+from fedlocal.rounds.clock.arrivals import Event, EventKind, StoredClock
+from fedlocal.rounds.cohorts.cohort import plan_local_steps
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload

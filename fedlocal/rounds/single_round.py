@@ -1,12 +1,22 @@
-"""Run one synchronous or asynchronous round, time it, and explain its memory errors."""
+"""Run one synchronous or asynchronous round, time it, and explain its memory errors.
 
+Time a strategy as a barrier if its communication cannot overlap with the local steps.
+
+Messages overlap with the local steps where a round begins without the result of the one before.
+Most built-in aggregation rules apply a round's updates at its end, and the next round waits.
+Custom rules have the timing that they are given, unless their `switches` say more.
+"""
+
+import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from math import ceil
+from pathlib import Path
 from time import perf_counter
 
 from fedlocal.rounds.asynchronous import run_asynchronous_round
-from fedlocal.rounds.client.trace_status import get_eager_fallback_reason
+from fedlocal.rounds.client.monitors import get_eager_fallback_reason
 from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.cohorts.memory_needs import can_stream_groups, list_individual_update_readers
 from fedlocal.rounds.ledger import RoundRecord
@@ -16,10 +26,14 @@ from fedlocal.rounds.real_order import run_round_in_arrival_order
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, uses_real_arrival_order
 from fedlocal.rounds.synchronous import run_synchronous_round
-from fedlocal.slots import Timing
+from fedlocal.slots import Strategy, Timing
+from fedlocal.utils.imports import INSTALL_ROOT
 from fedlocal.utils.machine.memory import is_out_of_memory
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.running_sums import is_too_large_to_stack
 from fedlocal.vectors.trees import leaves
+
+log = get_logger(__name__)
 
 ROUND_FUNCTIONS = {
     Timing.BARRIER: run_synchronous_round,
@@ -117,3 +131,32 @@ def describe_memory_use(sim: Simulation) -> str:
         f" evaluations of {sim.evaluate.batch_size:,} (evaluate.batch_size)"
         f"{states if state_bytes else ''}"
     )
+
+
+def disable_unsupported_overlap(strategy: Strategy) -> Strategy:
+    """Return the strategy with overlapped timing turned off if its aggregation rule must wait.
+
+    Overlapped timing hides communication behind the local steps. This is impossible if each round
+    needs the previous round's aggregate, so such a strategy gets synchronous (barrier) timing, with
+    a warning. Any other strategy is returned unchanged.
+    """
+    if strategy.timing is not Timing.OVERLAPPED or not _is_aggregation_blocking(strategy):
+        return strategy
+    log.warning(
+        "timing=overlapped is timed as a barrier: mixing=%s applies the updates of a round at its"
+        " end, so the next round waits for them; cocod_sgd and overlap_local_sgd do not wait",
+        type(strategy.mixing).__name__,
+    )
+    return replace(strategy, timing=Timing.BARRIER)
+
+
+def _is_aggregation_blocking(strategy: Strategy) -> bool:
+    """Return whether a round must wait for the aggregation of the previous round.
+
+    An aggregation rule may declare the answer. Without a declaration, the result is True for a
+    built-in rule and False for a user-defined one.
+    """
+    if (waits := strategy.mixing.switches.waits) is not None:
+        return waits
+    file = Path(getattr(sys.modules[type(strategy.mixing).__module__], "__file__", None) or "")
+    return any(INSTALL_ROOT / package in file.parents for package in ("fedlocal", "strategies"))

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, cast
 import torch
 
 from fedlocal.objective.network.frozen import compute_tensor_checksum
-from fedlocal.rounds.client.trace_status import get_eager_fallback_reason
+from fedlocal.rounds.client.monitors import get_eager_fallback_reason
 from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.cohorts.population import InProcessPopulation
 from fedlocal.rounds.evaluations.evaluated_model import can_client_models_differ
@@ -38,9 +38,9 @@ from fedlocal.rounds.ranks.group import (
     all_gather_warnings,
     broadcast_from_rank_zero,
 )
-from fedlocal.rounds.ranks.population import RankPopulation
-from fedlocal.rounds.ranks.tables import (
+from fedlocal.rounds.ranks.population import (
     PartialTable,
+    RankPopulation,
     ReceivedStateStore,
     collect_states,
     distribute_states,

@@ -7,15 +7,14 @@ from time import perf_counter
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall, use_default_torch_modes
-from fedlocal.methods.logs import MISSING_EXAMPLES
 from fedlocal.methods.packing import Packed
+from fedlocal.methods.protocol import MISSING_EXAMPLES
 from fedlocal.methods.round import evaluate_current_models, run_round
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
 from fedlocal.methods.state.store import check_state_complete
-from fedlocal.rounds.client.trace_status import get_eager_fallback_reason
+from fedlocal.rounds.client.monitors import get_eager_fallback_reason
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.cohorts.memory_needs import can_store_one_model_per_region
 from fedlocal.rounds.cohorts.population import InProcessPopulation
@@ -25,10 +24,9 @@ from fedlocal.rounds.goal import describe_missing_set
 from fedlocal.rounds.interfaces import Runner
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row, evaluate_run_state
-from fedlocal.rounds.privacy.key import store_key
+from fedlocal.rounds.privacy.randomness import store_key
 from fedlocal.rounds.progress import Progress, backfill_history_columns, expand_deduplicated_tensors
-from fedlocal.rounds.round_setup import deduplicate_region_tensors
-from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.run_state import RunState, deduplicate_region_tensors
 from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.single_round import run_next_round
 from fedlocal.runs.checkpoints.fingerprint import Identity
@@ -36,9 +34,10 @@ from fedlocal.runs.checkpoints.weights import collect_method_weights, collect_st
 from fedlocal.runs.loop import ActiveRun, RoundLoopSettings, Trainer, TrainerRoundOutput, run_rounds
 from fedlocal.runs.record.description import compute_run_identity
 from fedlocal.runs.results.method_result import ParameterGroupRecorder, build_method_result
-from fedlocal.runs.results.result import Result, unshare_frozen_parameters
+from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import build_global_or_mean_model, build_run_result
-from fedlocal.utils.checks import did_you_mean
+from fedlocal.runs.results.trained_models import unshare_frozen_parameters
+from fedlocal.utils.checks import MethodError, did_you_mean
 from fedlocal.utils.machine.memory import retain_freed_memory
 
 # The value of `Result.executor` for every `fedlocal.Method`.

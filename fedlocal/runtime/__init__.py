@@ -6,7 +6,7 @@ seconds.
 
 from typing import TYPE_CHECKING
 
-from fedlocal.utils.lazy_imports import create_lazy_exports
+from fedlocal.utils.imports import create_lazy_exports
 
 if TYPE_CHECKING:
     from fedlocal.rounds.interfaces import Runtime

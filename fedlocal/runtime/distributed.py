@@ -23,7 +23,7 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client.client import Client
-from fedlocal.rounds.client.trace_status import TraceStatus
+from fedlocal.rounds.client.monitors import TraceStatus
 from fedlocal.rounds.cohorts.memory_needs import list_client_state_readers
 from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.interfaces import CohortWork, GroupRunner, Runner, RunSize

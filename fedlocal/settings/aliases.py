@@ -23,7 +23,7 @@ from fedlocal.settings.overrides import (
     parse_override,
 )
 from fedlocal.settings.per_strategy import PER_STRATEGY, parse_strategy_setting
-from fedlocal.settings.target_lookup import locate_target
+from fedlocal.settings.targets import locate_target
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.spelling import (
     ACCEPTED_ALIASES,

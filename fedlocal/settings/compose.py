@@ -12,7 +12,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal.settings.composer import Notes, compose_run, read_notes
 from fedlocal.settings.errors import COMPOSITION_ERRORS, ConfigError, format_error_line
 from fedlocal.settings.hydra_state import initialize_hydra_temporarily, qualify_resolvers
-from fedlocal.settings.key_roles import MATCHED_JOBS
+from fedlocal.settings.known_keys import MATCHED_JOBS, PUBLISHED_RECORD_KEY
 from fedlocal.settings.named_clients import DATA_DERIVED_KEY, has_natural_partition
 from fedlocal.settings.overrides import (
     PLACE_KEYS,
@@ -23,7 +23,6 @@ from fedlocal.settings.overrides import (
     quote_numeric_names,
 )
 from fedlocal.settings.per_strategy import drop_per_strategy_overrides
-from fedlocal.settings.protocol import PUBLISHED_RECORD_KEY
 from fedlocal.settings.unused_settings import find_effective_settings, warn_of_unread_settings
 from fedlocal.utils.flat_config import read_effective_setting_changes, to_effective_overrides
 from fedlocal.utils.machine.systems import split_arguments

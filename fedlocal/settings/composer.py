@@ -23,7 +23,6 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBaseException
 
 from fedlocal.settings.aliases import respell_files_and_overrides
-from fedlocal.settings.clock_units import convert_clock_units
 from fedlocal.settings.errors import explain_missing_multirun
 from fedlocal.settings.hydra_state import imitate_job
 from fedlocal.settings.merging import UNUSED_CHOICE, ConfigFile, locate_option_files, merge_files
@@ -32,6 +31,7 @@ from fedlocal.settings.option_files import OptionFiles
 from fedlocal.settings.overrides import (
     STORED_CONF_KEY,
     apply_override,
+    convert_clock_units,
     delete_key,
     flatten_unresolved,
     has_key,
@@ -50,7 +50,7 @@ from fedlocal.settings.per_strategy import (
     select_strategy_overrides,
 )
 from fedlocal.settings.protocol import record_paper_comparison
-from fedlocal.settings.typed_files import check_group_values
+from fedlocal.settings.unused_settings import check_group_values
 from fedlocal.utils.run_warnings import collect_warnings, get_logger, log_warning_once
 
 log = get_logger(__name__)

@@ -21,7 +21,6 @@ from hydra.errors import (
     MissingConfigException,
     OverrideParseException,
 )
-from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBaseException
 from yaml import YAMLError
@@ -39,7 +38,6 @@ from fedlocal.utils import spelling
 from fedlocal.utils.checks import did_you_mean, format_suggestions
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.machine.systems import quote_argument
-from fedlocal.utils.package_shadowing import find_shadowing_module, qualify_targets
 from fedlocal.utils.text import escape_control_characters
 from fedlocal.utils.user_code import FEDLOCAL_FOLDERS, is_user_file
 
@@ -65,26 +63,6 @@ _FILE_ADVICE = {
 
 class ConfigError(Exception):
     """Invalid configuration; the message is one line for the user."""
-
-
-def instantiate_group(name: str, group: Any, **options: Any) -> Any:
-    """Call Hydra's `instantiate(group, **options)` on the config node `group`.
-
-    If instantiation fails, the node's `name`, such as "model", is added to the exception as a note.
-    """
-    packages = ("strategies", "partitions")
-    if isinstance(group, DictConfig) and any(map(find_shadowing_module, packages)):
-        group = qualify_targets(OmegaConf.to_container(group, resolve=True))
-    try:
-        return instantiate(group, **options)
-    except InstantiationException as error:
-        error.add_note(name)
-        raise
-
-
-def instantiate_optional(cfg: DictConfig, group: str) -> Any:
-    """Instantiate a group with plain lists and dicts; return None if no option is chosen."""
-    return instantiate_group(group, cfg.get(group), _convert_="all")
 
 
 def format_error_line(error: BaseException) -> str:

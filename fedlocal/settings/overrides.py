@@ -3,7 +3,7 @@
 import json
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from functools import cache, lru_cache
 from itertools import chain
@@ -17,6 +17,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal.settings.known_keys import OPTIONAL_KEYS, is_builtin_target, parse_import_path
+from fedlocal.utils.checks import Numbers, parse_bandwidth, parse_seconds
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.text import is_number
 
@@ -44,6 +45,15 @@ MAX_ALIASED = 10_000_000
 # Stack frames that suffice for Hydra to process one level.
 _FRAMES = 30
 _QUOTED = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|\\.""")
+
+PARSERS: dict[str, Callable[[str], Numbers]] = {
+    "clock.seconds_per_step": parse_seconds,
+    "clock.seconds_per_example": parse_seconds,
+    "clock.latency_seconds": parse_seconds,
+    "clock.region_latency_seconds": parse_seconds,
+    "clock.bandwidth_bytes": parse_bandwidth,
+    "clock.region_bandwidth_bytes": parse_bandwidth,
+}
 
 
 def override_key(override: str) -> str:
@@ -256,3 +266,32 @@ def _ensure_recursion_limit(depth: int, name: str) -> None:
         )
     if depth * _FRAMES > sys.getrecursionlimit() // 2:
         sys.setrecursionlimit(2 * MAX_DEPTH * _FRAMES)
+
+
+def convert_clock_units(cfg: DictConfig) -> None:
+    """Replace the values with units in a built-in clock, so that a run stores only numbers.
+
+    Raises:
+        ValueError: A text has no known unit.
+    """
+    # A user's clock may read texts of its own.
+    if not str(select_value(cfg, "clock._target_")).startswith("fedlocal."):
+        return
+    for key in PARSERS:
+        value = select_value(cfg, key)
+        if (converted := convert_clock_value(key, value)) != value:
+            OmegaConf.update(cfg, key, converted, merge=False)
+
+
+def convert_clock_value(key: str, value: Any) -> Any:
+    """Return a value of one of the keys in `PARSERS`, in seconds or in bytes per second.
+
+    >>> convert_clock_value("clock.bandwidth_bytes", ["20Mbit", 1e5])
+    [2500000.0, 100000.0]
+    """
+    if isinstance(value, list):
+        return [convert_clock_value(key, one) for one in value]
+    try:
+        return PARSERS[key](value) if isinstance(value, str) else value
+    except ValueError as error:
+        raise ValueError(f"{key}: {error}") from None

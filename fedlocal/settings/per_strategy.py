@@ -157,3 +157,9 @@ def select_own_overrides(job: Sequence[str]) -> list[str]:
 def describe_unused_setting(setting: StrategySetting) -> str:
     """Return the warning about a `per_strategy` override whose strategy does not run."""
     return f"{setting.override} has no effect, because no run has strategy={setting.strategy}"
+
+
+def get_setting_key(override: str) -> str:
+    """Return the key that an override sets, also if it does so for one strategy."""
+    setting = parse_strategy_setting(override)
+    return to_stored_spelling(setting.key if setting else override_key(override))

@@ -11,6 +11,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
+from fedlocal.settings.known_keys import PUBLISHED_RECORD_KEY
 from fedlocal.settings.named_clients import DATA_DERIVED_KEY
 from fedlocal.settings.overrides import (
     flatten_unresolved,
@@ -22,8 +23,6 @@ from fedlocal.settings.overrides import (
 from fedlocal.settings.unused_settings import find_unused_lr_and_step_settings
 from fedlocal.utils.published import PUBLISHED, PublishedResult
 
-# Key of the run's record in a composed configuration. The summary stores it as `published`.
-PUBLISHED_RECORD_KEY = "_published_"
 # Keys and groups that are no part of a protocol.
 _NON_PROTOCOL_KEYS = (
     "seed", "partition.seed", "name", "dataset.root", "dataset.path", "dataset.download", "spill",

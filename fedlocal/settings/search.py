@@ -22,8 +22,8 @@ from fedlocal.rounds.goal import (
     is_budget_goal,
     is_larger_better,
 )
-from fedlocal.settings.entries import build_metrics
 from fedlocal.settings.errors import ConfigError
+from fedlocal.settings.targets import build_metrics
 from fedlocal.utils.files.run_layout import SUMMARY
 
 if TYPE_CHECKING:

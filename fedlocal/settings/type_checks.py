@@ -17,8 +17,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.data.clients.batches import check_batch_size, is_per_client_batch_size
 from fedlocal.methods.method import Method
-from fedlocal.objective.options import ModelOptions
-from fedlocal.settings.clock_units import convert_clock_units
+from fedlocal.objective.objective import ModelOptions
 from fedlocal.settings.errors import suggest_key
 from fedlocal.settings.known_keys import (
     SHARED_DATASET_KEYS,
@@ -26,7 +25,8 @@ from fedlocal.settings.known_keys import (
     SHARED_RATE_KEYS,
     has_custom_dataset_loader,
 )
-from fedlocal.settings.target_lookup import locate_target
+from fedlocal.settings.overrides import convert_clock_units
+from fedlocal.settings.targets import locate_target
 from fedlocal.utils.checks import check_seed
 from fedlocal.utils.user_code import is_fedlocal_module, read_signature
 

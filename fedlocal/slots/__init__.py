@@ -14,15 +14,22 @@ tensor values, in-place changes or random calls.
 
 from typing import TYPE_CHECKING
 
-from fedlocal.utils.lazy_imports import create_lazy_exports
+from fedlocal.utils.imports import create_lazy_exports
 
 if TYPE_CHECKING:
     from fedlocal.slots.capabilities import ReadsSums, SendsStartModel
     from fedlocal.slots.companion.base import Companion
-    from fedlocal.slots.component import Component
+    from fedlocal.slots.component import (
+        Component,
+        Guarantee,
+        Round,
+        Switches,
+        Timing,
+        Updates,
+        View,
+    )
     from fedlocal.slots.compress.base import Compressor, Field, OptionalField
     from fedlocal.slots.correction.base import Correction
-    from fedlocal.slots.guarantees import Guarantee, Round, Switches, Timing, Updates, View
     from fedlocal.slots.inner.base import InnerOptimiser, Rate
     from fedlocal.slots.mixing.base import MessageCounts, Mixing
     from fedlocal.slots.outer.base import OuterOptimiser
@@ -63,7 +70,7 @@ HOMES = {
     "Compressor": "compress.base",
     "Correction": "correction.base",
     "Field": "compress.base",
-    "Guarantee": "guarantees",
+    "Guarantee": "component",
     "InnerOptimiser": "inner.base",
     "MessageCounts": "mixing.base",
     "Mixing": "mixing.base",
@@ -74,13 +81,13 @@ HOMES = {
     "Rate": "inner.base",
     "ReadsSums": "capabilities",
     "SendsStartModel": "capabilities",
-    "Round": "guarantees",
+    "Round": "component",
     "Sampling": "sampling",
     "Strategy": "strategy",
-    "Switches": "guarantees",
-    "Timing": "guarantees",
-    "Updates": "guarantees",
-    "View": "guarantees",
+    "Switches": "component",
+    "Timing": "component",
+    "Updates": "component",
+    "View": "component",
 }
 
 __getattr__, __dir__ = create_lazy_exports(__name__, HOMES)

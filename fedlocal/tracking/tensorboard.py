@@ -6,7 +6,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar
 
-from fedlocal.tracking.tracker import read_last_tensorboard_step, read_metrics_before_resume
+from fedlocal.tracking.tracker import read_metrics_before_resume
 from fedlocal.utils.files.run_layout import TENSORBOARD
 from fedlocal.utils.flat_config import flatten
 
@@ -88,3 +88,25 @@ def read_last_logged_round(folder: Path) -> int:
 
     events = (event for file in files for event in LegacyEventFileLoader(str(file)).Load())
     return max((event.step for event in events), default=0)
+
+
+def read_last_tensorboard_step(folder: Path) -> int:
+    """Return the step of the last complete event in a folder's newest TensorBoard event file.
+
+    The step is a round number. The result is 0 if there is no such event.
+    """
+    from tensorboard.compat.proto.event_pb2 import Event  # pyright: ignore[reportAttributeAccessIssue]
+
+    files = sorted(folder.glob("events.out.tfevents.*"))
+    log = files[-1].read_bytes() if files else b""
+    offset = 0
+    last_event = b""
+    while offset + 8 <= len(log):
+        # Length, its checksum, the event and its checksum.
+        start = offset + 12
+        end = offset + 12 + int.from_bytes(log[offset : offset + 8], "little")
+        if end + 4 > len(log):
+            break
+        last_event = log[start:end]
+        offset = end + 4
+    return Event.FromString(last_event).step

@@ -1,17 +1,17 @@
 """Tracker for Weights & Biases: one run per job, one group per sweep."""
 
 import os
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
-from fedlocal.migrations.results import read_last_wandb_round
+from fedlocal.migrations.results import migrate_wandb_row, read_last_wandb_round
 from fedlocal.tracking.tracker import (
     is_restricted,
     load_tracker_run_id,
     read_metrics_before_resume,
-    read_offline_wandb_rounds,
     save_tracker_run_id,
 )
 from fedlocal.tracking.wandb_sharing import (
@@ -29,6 +29,13 @@ SECONDS_TO_CONNECT = 10
 FORBIDDEN_CHARACTERS = "/\\#?%:"
 MAX_TAG_LENGTH = 64
 ARTIFACT_FILES = {"partition": PARTITION, "model": MODEL}
+
+# Sizes in W&B's log, which has the LevelDB format: file header, block, fragment header.
+FILE_HEADER_BYTES = 7
+BLOCK_BYTES = 1 << 15
+FRAGMENT_HEADER_BYTES = 7
+# Fragment types that end a record: FULL and LAST.
+FINAL_FRAGMENT_TYPES = (1, 4)
 
 
 @dataclass
@@ -217,3 +224,42 @@ def _has_api_key(wandb: Any) -> bool:
     if "prompt" in read_signature(wandb.login).parameters:
         return wandb.login(prompt=False, verify=False)
     return bool(wandb.api.api_key)
+
+
+def read_offline_wandb_rounds(folder: Path, run_id: str) -> set[int]:
+    """Return the round numbers recorded in the offline logs of W&B run `run_id` under `folder`."""
+    from wandb.proto.wandb_internal_pb2 import Record  # pyright: ignore[reportAttributeAccessIssue]
+
+    paths = folder.glob(f"wandb/offline-run-*-{run_id}/*.wandb")
+    records = (
+        Record.FromString(one) for path in paths for one in _parse_wandb_records(path.read_bytes())
+    )
+    rounds = set[int]()
+    for record in records:
+        row = {one.key or ".".join(one.nested_key): one.value_json for one in record.history.item}
+        if number := migrate_wandb_row(row, LOGGED_ROUND)[LOGGED_ROUND]:
+            rounds.add(int(number))
+    return rounds
+
+
+def _parse_wandb_records(log: bytes) -> Iterator[bytes]:
+    """Yield each serialized protobuf record in the contents of a binary .wandb log file.
+
+    An incomplete last record, as a crash may leave it, is skipped.
+    """
+    offset = FILE_HEADER_BYTES
+    record = b""
+    while offset + FRAGMENT_HEADER_BYTES <= len(log):
+        if (remaining := BLOCK_BYTES - offset % BLOCK_BYTES) < FRAGMENT_HEADER_BYTES:
+            offset += remaining
+            continue
+        end = (
+            offset + FRAGMENT_HEADER_BYTES + int.from_bytes(log[offset + 4 : offset + 6], "little")
+        )
+        if end > len(log):
+            return
+        record += log[offset + FRAGMENT_HEADER_BYTES : end]
+        if log[offset + 6] in FINAL_FRAGMENT_TYPES:
+            yield record
+            record = b""
+        offset = end

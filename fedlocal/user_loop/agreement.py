@@ -19,7 +19,7 @@ from fedlocal.user_loop.model import (
     get_local_tensor,
     is_sharded,
 )
-from fedlocal.user_loop.steps import RoundSteps
+from fedlocal.user_loop.optimizer import RoundSteps
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.torch_private import get_process_group_timeout

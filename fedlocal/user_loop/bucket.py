@@ -22,7 +22,7 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import Batch
 from fedlocal.rounds.client.client import Client, encode_start_model, init_client
-from fedlocal.rounds.client.component_watch import MutationMonitor
+from fedlocal.rounds.client.monitors import MutationMonitor
 from fedlocal.rounds.cohorts.cohort import draw_uplink_randomness
 from fedlocal.rounds.cohorts.memory_needs import list_sum_weights
 from fedlocal.rounds.messages.formats import (
@@ -33,9 +33,11 @@ from fedlocal.rounds.messages.formats import (
 )
 from fedlocal.rounds.ranks.exchange import Exchange, choose_rank_exchange
 from fedlocal.rounds.ranks.population import RankPopulation
-from fedlocal.rounds.ranks.training import choose_population_exchange, create_upload_exchanger
-from fedlocal.rounds.ranks.uploads import UploadExchanger
-from fedlocal.rounds.round_info import build_round_info
+from fedlocal.rounds.ranks.training import (
+    UploadExchanger,
+    choose_population_exchange,
+    create_upload_exchanger,
+)
 from fedlocal.rounds.run_state import (
     Answers,
     Broadcast,
@@ -48,7 +50,7 @@ from fedlocal.rounds.run_state import (
     Upload,
     init_server,
 )
-from fedlocal.rounds.server import build_received_updates, run_server_round
+from fedlocal.rounds.server import build_received_updates, build_round_info, run_server_round
 from fedlocal.rounds.synchronous import apply_uploads
 from fedlocal.slots import Round, View
 from fedlocal.slots.outer.base import scale_momentum

@@ -17,11 +17,11 @@ from fedlocal.migrations import FORMAT
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.cohorts.memory_needs import list_individual_update_readers
 from fedlocal.rounds.ranks.group import Ranks
-from fedlocal.rounds.round_info import average_learning_rates
+from fedlocal.rounds.server import average_learning_rates
 from fedlocal.slots import inner
 from fedlocal.slots.correction.base import NoCorrection
-from fedlocal.slots.correction.penalties import decay_of
-from fedlocal.slots.stability_notes import report_stability
+from fedlocal.slots.correction.chain import decay_of
+from fedlocal.slots.link_checks import report_stability
 from fedlocal.slots.strategy import Strategy
 from fedlocal.user_loop import worker as saved_state
 from fedlocal.user_loop.agreement import (
@@ -34,14 +34,14 @@ from fedlocal.user_loop.agreement import (
     gather_objects,
 )
 from fedlocal.user_loop.model import UserModel, compute_checksum, copy_to_cpu
-from fedlocal.user_loop.optimizer import UserOptimizer
-from fedlocal.user_loop.requirements import check_strategy, find_whole_model_component
-from fedlocal.user_loop.steps import (
+from fedlocal.user_loop.optimizer import (
     RoundSteps,
     StepObserver,
+    UserOptimizer,
     check_not_observed,
     get_proximal_weight,
 )
+from fedlocal.user_loop.requirements import check_strategy, find_whole_model_component
 from fedlocal.user_loop.worker import Worker
 from fedlocal.utils.checks import RankError, check_integer, check_seed
 from fedlocal.utils.run_warnings import warn

@@ -14,7 +14,8 @@ from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.ranks.group import RoundFlags
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.slots.correction.base import NoCorrection
-from fedlocal.slots.strategy import Strategy, check_compressor_formats, check_uplink_density
+from fedlocal.slots.link_checks import check_compressor_formats, check_uplink_density
+from fedlocal.slots.strategy import Strategy
 from fedlocal.user_loop.agreement import (
     CommonRound,
     WorkerGroups,
@@ -29,9 +30,8 @@ from fedlocal.user_loop.model import (
     get_local_tensor,
     slice_parameters,
 )
-from fedlocal.user_loop.optimizer import UserOptimizer
+from fedlocal.user_loop.optimizer import UserOptimizer, get_dense_gradient
 from fedlocal.user_loop.requirements import find_whole_model_component
-from fedlocal.user_loop.steps import get_dense_gradient
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.vectors.trees import BufferSpec, Tree, is_present, leaves, tree_map, unflatten_like
 

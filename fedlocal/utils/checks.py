@@ -213,3 +213,13 @@ def _parse_quantity(
         )
     # A product of floats would make 9ms differ from 0.009.
     return float(Decimal(str(float(match[1] + (match[2] or "")))) * Decimal(str(units[match[3]])))
+
+
+class MethodError(HookError):
+    """A mistake in a user's `fedlocal.Method`; the CLI prints the message without a traceback.
+
+    Attributes:
+        is_located: Whether the message already names the hook, the client and the round.
+    """
+
+    is_located = False

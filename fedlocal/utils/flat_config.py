@@ -76,3 +76,9 @@ def to_effective_overrides(
         for override, key in pairs
         if effective_values.get(key, override) is not None
     ]
+
+
+def uses_differential_privacy(config: Mapping[Any, Any]) -> bool:
+    """Return whether a run configuration enables differential privacy."""
+    privacy = config.get("privacy")
+    return isinstance(privacy, Mapping) and not str(privacy.get("_target_")).endswith(".nothing")

@@ -15,9 +15,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 import fedlocal
 import strategies
-from fedlocal import Evaluate, Method
-from fedlocal.objective.augment import CropFlip
-from fedlocal.rounds.attacks import LabelFlip
+from fedlocal import CropFlip, Evaluate, LabelFlip, Method
 from strategies import fedavg, vrl_sgd
 from tests.support.gpu_fixtures import gpu  # noqa: F401 - a fixture
 from tests.support.methods.problem import drop_times

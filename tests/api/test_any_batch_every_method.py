@@ -7,8 +7,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 import fedlocal
-from fedlocal import MOON, FedLC
-from fedlocal.rounds.attacks import SignFlip
+from fedlocal import MOON, FedLC, SignFlip
 from fedlocal.slots.mixing import FLTrust
 from fedlocal.slots.sampling import PowerOfChoice
 from tests.support.choices import sample

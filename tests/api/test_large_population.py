@@ -7,16 +7,16 @@ import pytest
 import torch
 
 import partitions
+from fedlocal import Clients
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.data.clients.clients import Clients
 from fedlocal.models import logistic
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runs.record.description import compute_run_identity
 from partitions.statistics import credit
 from partitions.storage import save_npz
-from strategies.local_sgd import local_sgd
+from strategies import local_sgd
 
 pytestmark = pytest.mark.extended
 

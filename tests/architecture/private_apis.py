@@ -21,12 +21,12 @@ from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hoo
 
 from fedlocal.data.loaders.custom import capture_global_seed_calls
 from fedlocal.flower.deploy.manager import EXCEPTION_PREFIX
-from fedlocal.flower.deploy.proxy import NODE_API_PATH
+from fedlocal.flower.deploy.proxy_server import NODE_API_PATH
 from fedlocal.flower.host import flower_internals
-from fedlocal.flower.host.wire_numbers import SUPERLINK_NODE_ID
+from fedlocal.flower.host.flower_internals import SUPERLINK_NODE_ID
 from fedlocal.methods.state.module_values import list_torch_hooks
 from fedlocal.objective.network import model as uncompiled
-from fedlocal.objective.randomness import keyed_random
+from fedlocal.objective.randomness import seeding as keyed_random
 from fedlocal.runtime.tracing.backends import count_flops
 from fedlocal.runtime.tracing.trace import record_graph
 from fedlocal.utils import torch_private
@@ -317,7 +317,7 @@ def uploaded():
     from flwr.supercore import constant
     from flwr.supernode.fleet_http_client import FleetHttpClient
 
-    from fedlocal.flower.deploy.upload_timeouts import UPLOAD_SECONDS
+    from fedlocal.flower.deploy.flower_patches import UPLOAD_SECONDS
 
     assert "self._send(context)" in inspect.getsource(FleetHttpClient._unary_unary)
     assert 1.5 * 8 * CHUNK_BYTES / 0.5e6 < UPLOAD_SECONDS < constant.OBJECT_PUSH_SESSION_TTL_SECONDS

@@ -4,8 +4,7 @@ import ast
 
 import pytest
 
-from fedlocal.settings.key_roles import Role, list_keys
-from fedlocal.settings.known_keys import read_top_level_names
+from fedlocal.settings.known_keys import Role, list_keys, read_top_level_names
 from tests.support.paths import ROOT
 
 MUST_MATCH = list_keys(Role.STACKED)

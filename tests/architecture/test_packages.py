@@ -69,7 +69,7 @@ HYDRA = (
     "fedlocal/settings/option_files.py",
     "fedlocal/settings/overrides.py",
     "fedlocal/settings/search.py",
-    "fedlocal/settings/typed_files.py",
+    "fedlocal/settings/unused_settings.py",
     "fedlocal/flower/deploy/allow/overrides.py",
     "fedlocal/report/sweep.py",
 )

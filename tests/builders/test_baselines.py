@@ -19,9 +19,8 @@ from fedlocal.settings.compose import compose
 from fedlocal.settings.composer import compose_run
 from fedlocal.settings.hydra_state import extend_hydra
 from fedlocal.settings.per_strategy import select_own_overrides
-from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
-from fedlocal.slots.inner.adamw import LayeredAdamW, Muon
-from fedlocal.slots.inner.sgd import LARS
+from fedlocal.slots.inner import LARS, SGD, Adam, AdamW, Momentum, Muon
+from fedlocal.slots.inner.adamw import LayeredAdamW
 from strategies import fedavg
 from tests.support.large_cohorts import as_if_large
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture

@@ -6,8 +6,7 @@ import pytest
 
 import strategies
 from fedlocal.builders.run import build
-from strategies.diloco import diloco
-from strategies.local_only import local_only
+from strategies import diloco, local_only
 from tests.support.slots.companions import run
 from tests.support.strategies_in_conf import composed
 

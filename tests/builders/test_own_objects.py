@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import ConcatDataset, TensorDataset
 
 from fedlocal.builders.run import build
-from fedlocal.data.dataset import Dataset
+from fedlocal.data import Dataset
 from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.runs.record.description import digest_settings_and_model
 from fedlocal.settings.compose import compose

@@ -14,7 +14,8 @@ from fedlocal.builders.partition import (
     warn_of_missing_skew,
 )
 from fedlocal.builders.run import build
-from fedlocal.data.dataset import Dataset, Ties
+from fedlocal.data import Dataset
+from fedlocal.data.dataset import Ties
 from fedlocal.settings.compose import compose
 from tests.support.prices import PRICES, write_prices
 

@@ -5,9 +5,9 @@ import pytest
 import torch
 from torch.optim import lr_scheduler as schedulers
 
+from fedlocal import read_rows
 from fedlocal.builders.components import build_configured_strategy
 from fedlocal.builders.run_length import build_lr_schedule
-from fedlocal.report.runs import read_rows
 from fedlocal.settings.type_checks import check_config_keys_and_types
 from tests.support.strategies_in_conf import composed
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from fedlocal import read_rows
 from fedlocal.builders.run import build
-from fedlocal.report.runs import read_rows
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError
 

@@ -11,8 +11,8 @@ from fedlocal.builders.run import build
 from fedlocal.settings.errors import ConfigError
 from fedlocal.settings.type_checks import check_config_keys_and_types
 from fedlocal.slots import Period, Rate
-from fedlocal.slots.inner.base import ConstantRate
-from fedlocal.slots.inner.lr_schedules import (
+from fedlocal.slots.inner import (
+    ConstantRate,
     CosineRate,
     ExponentialRate,
     InverseTimeRate,

@@ -5,7 +5,7 @@ import torch
 
 import fedlocal
 import strategies
-from fedlocal.report.runs import read_rows
+from fedlocal import read_rows
 from tests.support.problems import ragged
 
 pytestmark = pytest.mark.extended

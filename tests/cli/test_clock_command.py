@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 import fedlocal
+from fedlocal import read_rows, read_runs
 from fedlocal.builders.run import build
 from fedlocal.cli.clock import main
 from fedlocal.jobs.run import run_job
 from fedlocal.report import command as report
 from fedlocal.report.analysis.clocks import retime_runs
-from fedlocal.report.runs import read_rows, read_runs
 from fedlocal.runs.results.result_files import format_csv
 from fedlocal.settings.compose import build_run_metadata, compose
 from tests.support.report.folders import amended

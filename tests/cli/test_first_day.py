@@ -10,6 +10,7 @@ from torch import nn
 
 import fedlocal
 import strategies
+from fedlocal import Strategy
 from fedlocal.settings.compose import (
     build_config_for_trackers,
     build_run_metadata,
@@ -17,7 +18,6 @@ from fedlocal.settings.compose import (
     compose_overrides,
 )
 from fedlocal.slots import Compressor, Field
-from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.machine.device import pick_device
 from tests.support.golden import check_golden
 from tests.support.problems.least_squares import half_squared_error, least_squares
@@ -120,8 +120,8 @@ def test_declared_bits_are_counted():
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", ANY_MODEL)
 def test_every_message_is_what_its_layout_declares(name, dtype):
-    from fedlocal.slots.strategy import check_compressor_formats
-    from fedlocal.vectors.trees import ParamSpec
+    from fedlocal.slots import ParamSpec
+    from fedlocal.slots.link_checks import check_compressor_formats
 
     model = nn.Sequential(nn.Linear(6, 5), nn.Linear(5, 3)).to(dtype)
     strategy = strategy_of(name, "lr=0.05").bind(ParamSpec.of(model))

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-from fedlocal.report.runs import read_rows
+from fedlocal import read_rows
 
 pytestmark = pytest.mark.extended
 

@@ -6,7 +6,7 @@ import torch
 from safetensors.torch import load_file
 
 from fedlocal.builders.run import build
-from fedlocal.models.decoder import GPT
+from fedlocal.models.sequences import GPT
 from fedlocal.settings.compose import compose
 from tests.support.data.chats import TURNS, chat, save_tokenizer, write
 
@@ -42,8 +42,7 @@ def test_without_named_clients_they_are_alike_and_folds_are_allowed(cli):
 
 
 def test_padding_is_trimmed_with_equal_bits_on_flower(cli, here, monkeypatch):
-    from fedlocal.flower import client_app, server_app
-    from fedlocal.flower.user_app.inprocess import run_in_process
+    from fedlocal.flower import client_app, run_in_process, server_app
 
     seen, forward = [], GPT.forward
     monkeypatch.setattr(GPT, "forward", lambda self, x: seen.append(x.shape[1]) or forward(self, x))

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+from fedlocal import RoundPlan, read_rows
 from fedlocal.api import objective_setup
 from fedlocal.builders.run import build
 from fedlocal.data.loaders.text import tokens as tokens_module
@@ -18,10 +19,8 @@ from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.flower.protocol.run_comparison import digest_run_setup
 from fedlocal.objective.steps import micro_batches
 from fedlocal.objective.steps.batch_loss import BatchLoss
-from fedlocal.report.runs import read_rows
 from fedlocal.rounds.cohorts.cohort import build_cohort_work
 from fedlocal.rounds.evaluations import client_scores, model_outputs, scoring
-from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.runs.record.description import compute_run_identity
 from fedlocal.runtime.tracing import trace
 from fedlocal.settings.compose import compose

@@ -12,12 +12,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from fedlocal import read_runs
 from fedlocal.builders.model import build_model_factory
 from fedlocal.builders.run import build
 from fedlocal.jobs import run_files
 from fedlocal.models import mlp
 from fedlocal.report.figures.plots import draw_training_curves
-from fedlocal.report.runs import read_runs
 from fedlocal.report.tabular.csv_files import tabulate_runs
 from fedlocal.rounds.attacks import NoAttack
 from fedlocal.rounds.extensions.attack import get_attack

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from fedlocal.cli.failures import FULL_TRACEBACK_VARIABLE, print_traceback
-from fedlocal.runtime.group_size import describe_vmap_groups
+from fedlocal.runtime.groups import describe_vmap_groups
 from fedlocal.runtime.vmapped import format_execution_notice
 from fedlocal.utils.checks import check_integer
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.report.runs import read_rows
+from fedlocal import read_rows
 from tests.support.report.folders import run_folder
 
 pytestmark = pytest.mark.integration

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.extended
 # Stands in for the installed script, and for a library with a finalizer and an exit handler.
 SCRIPT = """
 import atexit, os, sys
-from fedlocal.cli.libraries import register_fast_exit
+from fedlocal.cli.main import register_fast_exit
 
 class Finalized:
     def __del__(self, write=os.write):

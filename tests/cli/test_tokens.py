@@ -4,8 +4,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from fedlocal import load_ledger
 from fedlocal.report import command
-from fedlocal.rounds.ledger import load_ledger
 
 pytestmark = pytest.mark.extended
 

@@ -4,8 +4,7 @@ from itertools import cycle, product
 
 import pytest
 
-from fedlocal import MOON, FedDecorr, FedLC, FedNTD, FedRS
-from fedlocal.runtime import Vmapped
+from fedlocal import MOON, FedDecorr, FedLC, FedNTD, FedRS, Vmapped
 from tests.support.choices import sample
 from tests.support.problems.ragged import simulation
 from tests.support.runs import final, largest_difference

@@ -9,12 +9,10 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.data.clients.clients import Clients
+from fedlocal import Clients, Loop, Vmapped
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
-from fedlocal.runtime import Loop, Vmapped
-from fedlocal.slots.compress import Identity
-from fedlocal.slots.compress.masked import Masked
+from fedlocal.slots.compress import Identity, Masked
 from fedlocal.slots.compress.shifted import Shifted
 from fedlocal.vectors.trees import leaves, tree_map
 from tests.support.choices import sample

@@ -13,7 +13,7 @@ from fedlocal.data.arrays import match_device_and_float_dtype
 from fedlocal.data.examples import examples_to_tensors
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.target_check import check_class_index_targets
-from strategies.local_sgd import local_sgd
+from strategies import local_sgd
 
 X, Y = torch.arange(6.0).view(3, 2), torch.tensor([0, 1, 1])
 

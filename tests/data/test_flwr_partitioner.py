@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedlocal.builders.run import build
-from fedlocal.data.flwr_partitioner import flwr_partition
+from fedlocal.data import flwr_partition
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.data.clients.clients import Clients
+from fedlocal import Clients
 from fedlocal.data.held_out import hold_out_client_examples
 from partitions import dirichlet, redundant
 from partitions.statistics import credit

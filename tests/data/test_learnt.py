@@ -6,9 +6,8 @@ from importlib.util import find_spec
 import numpy as np
 import pytest
 
-from fedlocal import data
-from fedlocal.data.clients.clients import Clients
-from fedlocal.data.loaders.nodes.on_nodes import on_nodes
+from fedlocal import Clients, data
+from fedlocal.data import on_nodes
 from fedlocal.data.stratified_split import split_off_validation_set
 from fedlocal.data.tables.machines.agreement import build_data_format_json, parse_data_format_json
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing

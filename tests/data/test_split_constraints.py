@@ -6,9 +6,9 @@ import pytest
 from sklearn.metrics import roc_auc_score
 from sklearn.neighbors import KNeighborsClassifier
 
+from fedlocal import Clients
 from fedlocal.builders.run import build
 from fedlocal.data import csv, on_nodes, read_table
-from fedlocal.data.clients.clients import Clients
 from fedlocal.data.held_out import hold_out_client_examples
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.settings.compose import compose

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import torch
 
 import fedlocal
-from fedlocal.runtime import Vmapped
+from fedlocal import Vmapped
 from strategies import fedavg
 from tests.differential.plain_loop import flatten
 

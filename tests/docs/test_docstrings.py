@@ -18,7 +18,7 @@ MODULES = [
         "fedlocal.slots.inner.base",
         "fedlocal.slots.outer",
         "fedlocal.slots.sampling",
-        "fedlocal.runs.results.retimed",
+        "fedlocal.runs.results.timing",
     ),
     *(
         "fedlocal.rounds.ledger",

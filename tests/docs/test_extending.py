@@ -92,7 +92,7 @@ def test_the_loss_keeps_features_near_those_of_the_received_model():
 def test_it_refuses_what_it_breaks(added):
     from dataclasses import replace
 
-    from strategies.vrl_sgd import vrl_sgd
+    from strategies import vrl_sgd
 
     strategy = sys.modules["strategies.cyclic_median"].cyclic_median()
     with pytest.raises(ValueError, match=r"mixing=Median\(.*breaks that"):

@@ -7,7 +7,7 @@ import pytest
 
 from fedlocal.data.loaders.nodes import local_tables
 from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.flower.node import build, handlers, models, site_split
+from fedlocal.flower.node import build, data, handlers, models
 from fedlocal.flower.server import run_start, server_run
 from fedlocal.jobs import run_files
 from fedlocal.settings.compose import compose
@@ -32,7 +32,7 @@ def nothing_is_drawn(monkeypatch):
 def cache_is_temporary(monkeypatch, tmp_path_factory):
     """A site without a state folder records its held-out rows in the user's cache."""
     folder = tmp_path_factory.getbasetemp() / "cache"
-    monkeypatch.setattr(site_split, "find_cache_folder", lambda: folder)
+    monkeypatch.setattr(data, "find_cache_folder", lambda: folder)
 
 
 @pytest.fixture

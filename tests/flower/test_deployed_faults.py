@@ -6,10 +6,10 @@ import time
 import pytest
 from safetensors.torch import load_file
 
+from fedlocal import read_rows
 from fedlocal.builders.run import build
 from fedlocal.flower.host.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.jobs.run import run_job
-from fedlocal.report.runs import read_rows
 from fedlocal.settings.compose import build_run_metadata, compose
 from tests.support.deploy.loopback import LocalDeployment
 

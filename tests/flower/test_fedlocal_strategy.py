@@ -10,14 +10,13 @@ from flwr.app import ArrayRecord
 from flwr.serverapp import ServerApp
 from safetensors.torch import load_file
 
+from fedlocal import read_rows
 from fedlocal.builders.run import build
+from fedlocal.flower import FedLocal, run_in_process
 from fedlocal.flower.client_app import app as client_app
-from fedlocal.flower.fedlocal_strategy import FedLocal
 from fedlocal.flower.server_app import _install_log_handler
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.jobs.run import run_job
-from fedlocal.report.runs import read_rows
 from fedlocal.rounds.evaluations.evaluated_model import compute_consensus_model
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import save_checkpoint
@@ -182,7 +181,7 @@ def dies_and_goes_on(tmp_path, monkeypatch, overrides, empty):
         save_checkpoint(checkpoint_folder, checkpoint, journal)
 
     with monkeypatch.context() as patch:
-        patch.setattr("fedlocal.runs.callbacks.checkpoints.save_checkpoint", dies)
+        patch.setattr("fedlocal.runs.driver.save_checkpoint", dies)
         with pytest.raises(Exception, match="the machine has gone"):
             run_in_process(server_app, client_app, 3, config, nodes)
     assert len(read_rows(there)) == 3

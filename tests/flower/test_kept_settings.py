@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.jobs.provenance import load_origin
 from tests.released.stored import end_of
 from tests.released.stored_named_clients import KEYS, RUN

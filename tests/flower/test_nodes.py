@@ -5,9 +5,8 @@ from itertools import cycle
 import pytest
 import torch
 
-from fedlocal.rounds.extensions.availability import DropOut
+from fedlocal import DropOut, Vmapped
 from fedlocal.rounds.messages.packing import OVERHEAD, count_message_bytes
-from fedlocal.runtime import Vmapped
 from fedlocal.slots.compress import TopK
 from fedlocal.slots.mixing.on_graph import EncodedOnGraph
 from strategies import double_compression, local_sgd, squarm_sgd

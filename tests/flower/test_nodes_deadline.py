@@ -2,9 +2,8 @@
 
 import pytest
 
-from fedlocal import Clock, DropOut
+from fedlocal import Clock, Deadline, DropOut
 from fedlocal.rounds.extensions.columns import DIAGNOSTIC_COLUMNS
-from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
 from strategies import anytime_minibatch, double_compression, local_sgd, overlap_local_sgd

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, MetricRecord
 
+from fedlocal import Guard
 from fedlocal.flower.protocol.records import PAYLOADS
-from fedlocal.rounds.extensions.guard import Guard
 from strategies import local_sgd, squarm_sgd, vrl_sgd
 from tests.support.flower.node_runs import (
     NODES,

@@ -13,16 +13,14 @@ from flwr.serverapp import ServerApp
 from safetensors.torch import load_file
 
 import fedlocal
-from fedlocal import CrossEntropy
+from fedlocal import CrossEntropy, read_rows
 from fedlocal.builders.run import build
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
-from fedlocal.flower import FedLocal
+from fedlocal.flower import FedLocal, run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.protocol.run_comparison import digest_run_setup
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import run_in_process
-from fedlocal.report.runs import read_rows
 from fedlocal.runs.record.description import digest_settings_and_model
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError

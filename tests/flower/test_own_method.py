@@ -14,6 +14,7 @@ import torch
 from safetensors.torch import load_file
 
 import fedlocal
+from fedlocal import load_ledger, read_rows
 from fedlocal.builders.run import build
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.flower import FedLocal
@@ -21,20 +22,17 @@ from fedlocal.flower.node import build as node_build
 from fedlocal.flower.node import handlers
 from fedlocal.flower.node import models as node_models
 from fedlocal.flower.node.build import clear_node_caches
-from fedlocal.flower.protocol.records import (
-    PAYLOADS,
-    bytes_to_array,
+from fedlocal.flower.protocol.method_payloads import (
     decode_payload,
     decode_scores_by_eval_set,
     decode_update,
     encode_payload,
 )
+from fedlocal.flower.protocol.records import PAYLOADS, bytes_to_array
 from fedlocal.flower.protocol.transport import NodesMissing
 from fedlocal.flower.server import server_run
 from fedlocal.jobs.run import run_job
 from fedlocal.methods.packing import pack, unpack
-from fedlocal.report.runs import read_rows
-from fedlocal.rounds.ledger import load_ledger
 from fedlocal.settings.compose import build_run_metadata, compose
 from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.files.run_layout import CLIENT_MODELS, LEDGER, STOP

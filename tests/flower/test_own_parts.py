@@ -7,28 +7,24 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal import CrossEntropy
+from fedlocal import Clock, CrossEntropy, Deadline, DropOut, Loop, RoundPlan, Vmapped
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.flower.node.node import Node
 from fedlocal.flower.node.store import RecordStore
 from fedlocal.flower.protocol.records import Delivery, list_partition_clients
 from fedlocal.flower.protocol.run_comparison import digest_run_setup
-from fedlocal.objective.options import ModelOptions
-from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.extensions.availability import DropOut
+from fedlocal.objective.objective import ModelOptions
 from fedlocal.rounds.extensions.columns import GRADIENT_COLUMNS, Diagnostics
-from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.messages.formats import MessageFormats
 from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.rounds.run_state import ClientState, RoundPlan
+from fedlocal.rounds.run_state import ClientState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.trainers import run_to_completion
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.vectors.trees import concatenate, leaves
 from strategies import async_local_sgd, double_compression, fedavg, local_sgd, mime
 from tests.support.flower.node_runs import Silent, forgetful, lost_reply

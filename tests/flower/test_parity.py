@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from fedlocal.builders.run import build
+from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.engine.engine import Engine, run_app
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.jobs.run import run_job
 from fedlocal.settings.compose import build_run_metadata, compose
 from tests.support.deploy.loopback import LocalDeployment

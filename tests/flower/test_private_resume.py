@@ -11,14 +11,13 @@ import torch
 from flwr.app import ConfigRecord, RecordDict
 from safetensors.torch import load_file
 
+from fedlocal import load_ledger, read_rows
 from fedlocal.builders.run import build
+from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.protocol.records import RESTART_SEED, read_restart_seed
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.migrations.rules import RULES
-from fedlocal.report.runs import read_rows
-from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks import MetricsFile
 from fedlocal.runs.trainers import run_to_completion

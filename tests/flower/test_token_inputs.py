@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 import torch
 
+from fedlocal import Loop
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import char_gru, char_transformer, text_cnn
-from fedlocal.runtime import Loop
 from fedlocal.vectors.trees import leaves
 from strategies import vrl_sgd
 from tests.support.flower.rig import Rig, in_process

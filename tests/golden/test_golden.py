@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import fedlocal
-from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal import Evaluate
 from tests.support.golden import check_golden
 from tests.support.initial_weights import portable_weights  # noqa: F401 - fixture
 from tests.support.problems.least_squares import half_squared_error, least_squares

@@ -15,13 +15,12 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal import CrossEntropy
+from fedlocal import CrossEntropy, Vmapped
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import gpt
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
-from fedlocal.runtime import Vmapped
 from fedlocal.runtime.round_parts import split_clients_into_fixed_sizes
 from fedlocal.runtime.tracing import layer_updates
 from fedlocal.runtime.tracing.backends import BackendSelector

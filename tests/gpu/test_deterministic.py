@@ -118,7 +118,7 @@ def test_stacked_jobs_of_different_lengths(cli, values):
 
 @pytest.mark.extended
 def test_a_report_joins_runs_that_lack_the_key(cli, here):
-    from fedlocal.report.runs import read_runs
+    from fedlocal import read_runs
     from fedlocal.report.selection.groups import group_runs
     from fedlocal.utils.files.run_layout import CHECKSUMS
 
@@ -157,9 +157,8 @@ def test_other_processes_of_torchrun(monkeypatch, tmp_path, deterministic):
 def test_nodes_and_strategy_of_flower(deterministic):
     from flwr.serverapp import ServerApp
 
+    from fedlocal.flower import FedLocal, run_in_process
     from fedlocal.flower.client_app import app
-    from fedlocal.flower.fedlocal_strategy import FedLocal
-    from fedlocal.flower.user_app.inprocess import run_in_process
 
     strategy = FedLocal(f"{' '.join(SMALL)} {deterministic=}")
     server = ServerApp()

@@ -23,7 +23,7 @@ from fedlocal.runs.loop import ActiveRun
 from fedlocal.runs.trainers import SlotTrainer
 from fedlocal.runtime import distributed
 from fedlocal.runtime.distributed import set_up_ranks
-from fedlocal.runtime.group_size import GPU_SHARE, get_step_memory_budget
+from fedlocal.runtime.groups import GPU_SHARE, get_step_memory_budget
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.machine.device import (

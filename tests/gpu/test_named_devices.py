@@ -10,12 +10,12 @@ from torch import nn
 
 import fedlocal
 import strategies
+from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.engine import runtime
 from fedlocal.flower.engine.engine import run_app
 from fedlocal.flower.node.build import clear_node_caches
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.jobs.provenance import load_origin, save_origin
 from tests.support.flower.lab import Lab
 from tests.support.flower.rig import Rig

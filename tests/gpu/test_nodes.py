@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 import strategies
+from fedlocal import Vmapped
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.builders.run import build
@@ -20,7 +21,6 @@ from fedlocal.cli.check.cases import (
 )
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
-from fedlocal.runtime import Vmapped
 from fedlocal.settings.compose import compose
 from fedlocal.slots.compress import QSGD
 from fedlocal.vectors.trees import leaves

@@ -8,12 +8,11 @@ import torchvision
 from torch import nn
 
 import strategies
-from fedlocal import models
+from fedlocal import Evaluate, models
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.objective import construction
 from fedlocal.objective.checks import batch_checks, set_sample
-from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime.tracing import backends, cuda_graphs

@@ -6,10 +6,8 @@ import torch.distributed as dist
 from torch import nn
 
 import fedlocal
-from fedlocal import CrossEntropy, Evaluate
+from fedlocal import CrossEntropy, Distributed, Evaluate, Loop, Vmapped, read_rows
 from fedlocal.objective import metrics
-from fedlocal.report.runs import read_rows
-from fedlocal.runtime import Distributed, Loop, Vmapped
 from fedlocal.vectors.trees import leaves
 from tests.support import fake_cuda
 from tests.support.choices import sample

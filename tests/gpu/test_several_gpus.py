@@ -12,10 +12,10 @@ from torch import nn
 
 import fedlocal
 import strategies
+from fedlocal import read_runs
 from fedlocal.cli import hydra_job
 from fedlocal.cli.sweeps import processes
 from fedlocal.cli.sweeps.processes import run_in_processes
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.utils.machine.device import (
     ASSIGNED_GPU,

@@ -9,9 +9,8 @@ from torch import nn
 from torch.backends import cudnn
 
 import fedlocal
-from fedlocal import Evaluate
+from fedlocal import Evaluate, Vmapped
 from fedlocal.rounds.evaluations import model_outputs
-from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing.backends import compile_graph
 from fedlocal.runtime.tracing.traced_function import TracedFunction, TraceMismatch
 from fedlocal.runtime.vmapped import VmappedRunner

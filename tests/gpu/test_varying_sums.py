@@ -7,8 +7,8 @@ from torch import nn
 from torch.nn import functional as F
 
 import fedlocal
+from fedlocal import Vmapped
 from fedlocal.objective.checks import model_traits
-from fedlocal.runtime import Vmapped
 from strategies import fedavg
 from tests.support import fake_cuda
 

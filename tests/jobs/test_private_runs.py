@@ -11,9 +11,8 @@ from safetensors.torch import load_file
 from fedlocal.builders.run import build
 from fedlocal.data import digits
 from fedlocal.runs.local_run import run_to_result
-from fedlocal.runs.results.model_privacy import Guarantee, read_dp_guarantee
 from fedlocal.runs.results.pretrained import save_pretrained
-from fedlocal.runs.results.result_files import save_tensors
+from fedlocal.runs.results.tensor_files import Guarantee, read_dp_guarantee, save_tensors
 from fedlocal.settings.compose import compose
 
 PLAIN = ("strategy=fedavg", "model=logistic", "K=4", "H=1", "rounds=3")

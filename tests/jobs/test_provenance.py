@@ -17,9 +17,9 @@ import pytest
 import torch
 
 import fedlocal
+from fedlocal import read_rows
 from fedlocal.jobs import provenance
 from fedlocal.migrations.results import add_later_settings
-from fedlocal.report.runs import read_rows
 from fedlocal.runs.callbacks import StopAtSignal
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
 from fedlocal.utils import source_code

@@ -15,8 +15,8 @@ from torch import nn
 
 import fedlocal.jobs.run
 import fedlocal.rounds.single_round
+from fedlocal import read_rows
 from fedlocal.jobs.provenance import load_origin, save_origin
-from fedlocal.report.runs import read_rows
 from fedlocal.runs.checkpoints.checkpoint import from_plain, load_checkpoint, save_checkpoint
 from fedlocal.utils.files.folder_lock import lock_folder
 from fedlocal.utils.files.run_layout import STATE
@@ -589,7 +589,7 @@ def test_a_full_disk_is_one_line_and_the_run_goes_on(cli, here, monkeypatch):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr("fedlocal.runs.callbacks.checkpoints.save_checkpoint", full)
+        patch.setattr("fedlocal.runs.driver.save_checkpoint", full)
         outcome = cli(*QUICK, "hydra.run.dir=run")
     assert outcome.code == 2 and outcome.err.count("\n") == 1
     assert "run cannot be written: No space left on device. Fix this, then continue" in outcome.err
@@ -602,7 +602,7 @@ def test_a_folder_that_is_removed_during_a_run_is_not_made_again(cli, here, monk
         shutil.rmtree(here / "run", ignore_errors=True)
         save_checkpoint(*arguments)
 
-    monkeypatch.setattr("fedlocal.runs.callbacks.checkpoints.save_checkpoint", remove)
+    monkeypatch.setattr("fedlocal.runs.driver.save_checkpoint", remove)
     outcome = cli(*QUICK, "hydra.run.dir=run")
     assert outcome.code == 2 and outcome.err.count("\n") == 1
     assert "run cannot be written: it has been removed. Fix this" in outcome.err

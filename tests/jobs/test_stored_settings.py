@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from fedlocal import read_rows
 from fedlocal.jobs.provenance import load_origin, save_origin
-from fedlocal.report.runs import read_rows
 
 pytestmark = pytest.mark.extended
 

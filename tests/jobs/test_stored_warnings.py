@@ -11,10 +11,10 @@ import pytest
 import torch
 
 import fedlocal
+from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.engine import runtime
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.runs import warnings_file
 from fedlocal.runs.warnings_file import read_warnings
 from fedlocal.runtime.stacked import batcher

@@ -14,33 +14,33 @@ import torch
 
 import fedlocal
 import strategies
-from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal import Evaluate
 from fedlocal.slots.compress import Identity, PowerSGD, TopK
-from fedlocal.slots.inner.adamw import AdamW
-from fedlocal.slots.inner.base import SGD
-from fedlocal.slots.inner.sgd import Momentum
+from fedlocal.slots.inner import SGD, AdamW, Momentum
 from fedlocal.slots.outer import OuterSGD
-from strategies.adacomm import adacomm
-from strategies.bmuf import bmuf
-from strategies.cser import cser
-from strategies.double_compression import double_compression
-from strategies.double_squeeze import double_squeeze
-from strategies.ef_sign_sgd import ef_sign_sgd
-from strategies.fedavg import fedavg
-from strategies.feddyn import feddyn
-from strategies.fednova import fednova
-from strategies.fedopt import fedopt
-from strategies.fedprox import fedprox
-from strategies.local_sgd import local_sgd
-from strategies.minibatch_sgd import minibatch_sgd
-from strategies.post_local_sgd import post_local_sgd
-from strategies.power_sgd import power_sgd
-from strategies.qsparse_local_sgd import qsparse_local_sgd
-from strategies.scaffold import scaffold
-from strategies.slowmo import slowmo
-from strategies.sparq_sgd import sparq_sgd
-from strategies.squarm_sgd import squarm_sgd
-from strategies.vrl_sgd import vrl_sgd
+from strategies import (
+    adacomm,
+    bmuf,
+    cser,
+    double_compression,
+    double_squeeze,
+    ef_sign_sgd,
+    fedavg,
+    feddyn,
+    fednova,
+    fedopt,
+    fedprox,
+    local_sgd,
+    minibatch_sgd,
+    post_local_sgd,
+    power_sgd,
+    qsparse_local_sgd,
+    scaffold,
+    slowmo,
+    sparq_sgd,
+    squarm_sgd,
+    vrl_sgd,
+)
 from tests.support.choices import sample
 from tests.support.problems.least_squares import distance, least_squares, points, simulate
 from tests.support.problems.ragged import model_for, ragged_clients

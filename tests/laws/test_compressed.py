@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
+from fedlocal import Tree
 from fedlocal.slots import Compressor, Field
 from fedlocal.slots.compress import (
     ErrorFeedback,
@@ -18,15 +19,16 @@ from fedlocal.slots.compress import (
     ScaledSign,
     TopK,
 )
-from fedlocal.vectors.trees import Tree
-from strategies.cser import cser
-from strategies.double_squeeze import double_squeeze
-from strategies.ef_sign_sgd import ef_sign_sgd
-from strategies.local_sgd import local_sgd
-from strategies.minibatch_sgd import minibatch_sgd
-from strategies.power_sgd import power_sgd
-from strategies.qsparse_local_sgd import qsparse_local_sgd
-from strategies.sign_sgd import sign_sgd
+from strategies import (
+    cser,
+    double_squeeze,
+    ef_sign_sgd,
+    local_sgd,
+    minibatch_sgd,
+    power_sgd,
+    qsparse_local_sgd,
+    sign_sgd,
+)
 from tests.laws.domain import ROUNDS, crowds, law, momenta, periods, rates, runtimes, seeds
 from tests.support.choices import sample
 from tests.support.problems.least_squares import (

@@ -16,17 +16,19 @@ from fedlocal.slots import Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.period import SwitchPeriod
+from strategies import (
+    fedavg,
+    feddyn,
+    fednova,
+    fedprox,
+    local_sgd,
+    mime,
+    minibatch_sgd,
+    scaffold,
+    slowmo,
+    vrl_sgd,
+)
 from strategies.easgd import ElasticAveraging
-from strategies.fedavg import fedavg
-from strategies.feddyn import feddyn
-from strategies.fednova import fednova
-from strategies.fedprox import fedprox
-from strategies.local_sgd import local_sgd
-from strategies.mime import mime
-from strategies.minibatch_sgd import minibatch_sgd
-from strategies.scaffold import scaffold
-from strategies.slowmo import slowmo
-from strategies.vrl_sgd import vrl_sgd
 from tests.laws.domain import (
     ROUNDS,
     crowds,

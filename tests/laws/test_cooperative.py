@@ -11,17 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedlocal.rounds.clock import Clock
+from fedlocal import Clock
 from fedlocal.rounds.messages.packing import OVERHEAD
-from fedlocal.slots.inner.lr_schedules import StepRate
+from fedlocal.slots.inner import StepRate
 from fedlocal.slots.mixing import as_graph, spectral_gap
-from strategies.cooperative_sgd import cooperative_sgd
-from strategies.d_pasgd import d_pasgd
-from strategies.d_psgd import d_psgd
-from strategies.easgd import easgd
-from strategies.local_sgd import local_sgd
-from strategies.minibatch_sgd import minibatch_sgd
-from strategies.sgp import sgp
+from strategies import cooperative_sgd, d_pasgd, d_psgd, easgd, local_sgd, minibatch_sgd, sgp
 from tests.laws.domain import ROUNDS, crowds, law, periods, rates, runtimes, seeds
 from tests.support.problems.least_squares import (
     constant_gradients,

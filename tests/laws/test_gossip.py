@@ -12,16 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedlocal.rounds.messages.packing import OVERHEAD
+from fedlocal.slots import ParamSpec
 from fedlocal.slots.compress import QSGD, Identity, QuantisedTopK, RandomK, ScaledSign, TopK
-from fedlocal.slots.inner.sgd import Momentum
-from fedlocal.slots.mixing import as_graph
-from fedlocal.slots.mixing.gossip import ChocoStep, CompressedGossip, SparqStep
-from fedlocal.vectors.trees import ParamSpec
-from strategies.choco_sgd import choco_sgd
-from strategies.d_pasgd import d_pasgd
-from strategies.local_sgd import local_sgd
-from strategies.sparq_sgd import sparq_sgd
-from strategies.squarm_sgd import squarm_sgd
+from fedlocal.slots.inner import Momentum
+from fedlocal.slots.mixing import CompressedGossip, as_graph
+from fedlocal.slots.mixing.gossip import ChocoStep, SparqStep
+from strategies import choco_sgd, d_pasgd, local_sgd, sparq_sgd, squarm_sgd
 from tests.laws.domain import ROUNDS, crowds, law, momenta, periods, rates, seeds
 from tests.support.choices import sample
 from tests.support.problems.least_squares import (

@@ -13,20 +13,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import fedlocal
-from fedlocal import Clock, DropOut
-from fedlocal.data.clients.clients import Clients
-from fedlocal.rounds.clock import Pareto, ShiftedExponential, Trace
-from fedlocal.rounds.extensions.deadline import Deadline
+from fedlocal import Clients, Clock, Deadline, DropOut, Pareto, ShiftedExponential
+from fedlocal.rounds.clock import Trace
 from partitions import label_blocks, redundant
 from partitions.statistics import credit
-from strategies.anytime_minibatch import anytime_minibatch
-from strategies.fedavg import fedavg
-from strategies.fednova import fednova
-from strategies.fedopt import fedopt
-from strategies.fedprox import fedprox
-from strategies.local_sgd import local_sgd
-from strategies.minibatch_sgd import minibatch_sgd
-from strategies.slowmo import slowmo
+from strategies import (
+    anytime_minibatch,
+    fedavg,
+    fednova,
+    fedopt,
+    fedprox,
+    local_sgd,
+    minibatch_sgd,
+    slowmo,
+)
 from tests.laws.domain import crowds, law, rates, seeds
 from tests.support.problems.least_squares import (
     Problem,

@@ -22,22 +22,22 @@ from fedlocal.slots.compress import (
     TernGrad,
     TopK,
 )
-from fedlocal.slots.inner.base import SGD
-from fedlocal.slots.inner.lr_schedules import StepRate
-from fedlocal.slots.inner.sgd import Momentum
-from strategies.bmuf import bmuf
-from strategies.diloco import diloco
-from strategies.double_compression import double_compression
-from strategies.fedavg import fedavg
-from strategies.fedopt import fedopt
-from strategies.fedprox import fedprox
-from strategies.local_sgd import local_sgd
-from strategies.minibatch_sgd import minibatch_sgd
-from strategies.one_shot import one_shot
-from strategies.post_local_sgd import post_local_sgd
-from strategies.qsparse_local_sgd import qsparse_local_sgd
-from strategies.slowmo import slowmo
-from strategies.vrl_sgd import vrl_sgd
+from fedlocal.slots.inner import SGD, Momentum, StepRate
+from strategies import (
+    bmuf,
+    diloco,
+    double_compression,
+    fedavg,
+    fedopt,
+    fedprox,
+    local_sgd,
+    minibatch_sgd,
+    one_shot,
+    post_local_sgd,
+    qsparse_local_sgd,
+    slowmo,
+    vrl_sgd,
+)
 from tests.laws.domain import (
     ROUNDS,
     crowds,

@@ -9,12 +9,8 @@ from hypothesis import strategies as st
 
 from fedlocal import Clock
 from fedlocal.slots import Timing
-from fedlocal.slots.compress import QSGD, ScaledSign, TopK
-from fedlocal.slots.compress.wrappers import Contractive
-from strategies.cocod_sgd import cocod_sgd
-from strategies.local_sgd import local_sgd
-from strategies.minibatch_sgd import minibatch_sgd
-from strategies.overlap_local_sgd import overlap_local_sgd
+from fedlocal.slots.compress import QSGD, Contractive, ScaledSign, TopK
+from strategies import cocod_sgd, local_sgd, minibatch_sgd, overlap_local_sgd
 from tests.laws.domain import ROUNDS, crowds, law, periods, rates, runtimes, seeds
 from tests.oracles.overlap_local_sgd import anchor_matrix
 from tests.support.problems.least_squares import (

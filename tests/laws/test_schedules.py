@@ -12,21 +12,28 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal import Clock
-from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.slots.inner.base import ConstantRate, Rate
-from fedlocal.slots.inner.lr_schedules import CosineRate, InverseTimeRate, StepRate, WarmupRate
-from fedlocal.slots.inner.sgd import LARS, Momentum
+from fedlocal import Clock, Evaluate, Strategy
+from fedlocal.slots import Rate
+from fedlocal.slots.inner import (
+    LARS,
+    ConstantRate,
+    CosineRate,
+    InverseTimeRate,
+    Momentum,
+    StepRate,
+    WarmupRate,
+)
 from fedlocal.slots.period import AdaComm, ConstantPeriod, GapSet, StepPeriod, SwitchPeriod
-from fedlocal.slots.strategy import Strategy
-from strategies.adacomm import adacomm
-from strategies.dynamic_averaging import dynamic_averaging
-from strategies.local_sgd import local_sgd
-from strategies.minibatch_sgd import minibatch_sgd
-from strategies.one_shot import one_shot
-from strategies.post_local_sgd import post_local_sgd
-from strategies.slowmo import slowmo
-from strategies.vrl_sgd import vrl_sgd
+from strategies import (
+    adacomm,
+    dynamic_averaging,
+    local_sgd,
+    minibatch_sgd,
+    one_shot,
+    post_local_sgd,
+    slowmo,
+    vrl_sgd,
+)
 from tests.laws.domain import crowds, law, rates, runtimes, seeds
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies import gaps

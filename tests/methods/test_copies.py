@@ -4,9 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal import Method
+from fedlocal import Guard, Method
 from fedlocal.methods import packing
-from fedlocal.rounds.extensions.guard import Guard
 from tests.support.methods.problem import create_mlp, draw_clients, drop_times, run
 
 pytestmark = pytest.mark.extended

@@ -4,9 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal import Evaluate, Method
-from fedlocal.rounds.attacks import Mimic
-from fedlocal.rounds.extensions.guard import Guard
+from fedlocal import Evaluate, Guard, Method, Mimic
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner import Momentum
 from tests.support.methods.problem import (

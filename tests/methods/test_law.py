@@ -9,10 +9,9 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal import Method
+from fedlocal import Day, Markov, Method
 from fedlocal.builders.run import build
 from fedlocal.rounds import attacks
-from fedlocal.rounds.extensions.availability import Day, Markov
 from fedlocal.runs.local_run import run_to_result
 from fedlocal.settings.compose import compose
 from fedlocal.slots import compress, sampling

@@ -9,7 +9,7 @@ from sklearn.multioutput import MultiOutputRegressor
 from sklearn.preprocessing import StandardScaler
 
 import fedlocal
-from fedlocal.methods.errors import MethodError
+from fedlocal.utils.checks import MethodError
 from tests.support.methods.problem import read_column, run
 
 pytestmark = pytest.mark.extended

@@ -14,7 +14,7 @@ from torch.optim import SGD, lr_scheduler
 
 import fedlocal
 from fedlocal import Method
-from fedlocal.flower.protocol.records import decode_payload, encode_payload
+from fedlocal.flower.protocol.method_payloads import decode_payload, encode_payload
 from fedlocal.methods.clients import ClientRunner
 from tests.support.methods.plain_loop import run_plainly
 from tests.support.methods.problem import assert_close, create_mlp, run

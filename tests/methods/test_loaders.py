@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset, WeightedRandomSampler, random_split
 
 import fedlocal
-from fedlocal.rounds.attacks import LabelFlip
+from fedlocal import LabelFlip
 from strategies import fedavg
 from tests.support.methods.hooks import fit, observe
 from tests.support.methods.problem import (

@@ -9,9 +9,8 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal import Method
-from fedlocal.builders.user_method import build_user_method
-from fedlocal.rounds.attacks import LabelFlip, SignFlip
+from fedlocal import LabelFlip, Method, SignFlip
+from fedlocal.builders.components import build_user_method
 from fedlocal.settings.compose import compose
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner import SGD, Adam, InverseTimeRate, Momentum

@@ -12,8 +12,7 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
 import fedlocal
-from fedlocal.slots.inner import SGD, Momentum
-from fedlocal.slots.inner.lr_schedules import CosineRate
+from fedlocal.slots.inner import SGD, CosineRate, Momentum
 from strategies import fedavg
 from tests.support.methods.hooks import fit, observe
 from tests.support.methods.problem import (

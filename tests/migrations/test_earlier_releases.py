@@ -5,8 +5,7 @@ from collections import Counter
 
 import pytest
 
-from fedlocal.migrations.releases import COMMITS
-from fedlocal.migrations.rules import RULES
+from fedlocal.migrations.rules import COMMITS, RULES
 from fedlocal.runs.resume import _MEETS_RULE
 from tests.released.surface import tuples_of
 from tests.support.paths import ROOT
@@ -35,7 +34,7 @@ def list_mentions(*patterns):
 def test_no_other_code_mentions_an_earlier_release():
     packages = "fedlocal", "strategies", "partitions", "hydra_plugins"
     found = list_mentions(*(f"{name}/**/*.py" for name in packages), "conf/**/*.yaml")
-    assert "fedlocal/migrations/releases.py" in found
+    assert "fedlocal/migrations/rules.py" in found
     assert {k: v for k, v in found.items() if not k.startswith("fedlocal/migrations/")} == {}
 
 

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 import fedlocal
+from fedlocal import Vmapped
 from fedlocal.models import gpt
 from fedlocal.objective.losses import cross_entropy
-from fedlocal.runtime import Vmapped
 from strategies import local_sgd
 
 LENGTH, TOKENS, HEADS, LAYERS = 5, 7, 2, 2

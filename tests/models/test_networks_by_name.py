@@ -10,7 +10,7 @@ from torch import nn
 
 from fedlocal import models
 from fedlocal.data.pixels import IMAGENET, Pixels
-from fedlocal.models.adaptation import ImageInput
+from fedlocal.models.libraries import ImageInput
 from tests.support.networks import (
     CIFAR,
     MEAN,

@@ -5,9 +5,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal import models, simulate
-from fedlocal.objective.loss_context import LossContext
-from fedlocal.runtime import Loop
+from fedlocal import Loop, LossContext, models, simulate
 from strategies import fedavg
 
 CIFAR = (3, 32, 32)

@@ -8,15 +8,13 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal import Clients
+from fedlocal import Clients, CropFlip, Loop, ResizedCrop, RoundPlan, Vmapped
 from fedlocal.data.pixels import Pixels
-from fedlocal.objective.augment import CropFlip, NoAugment, ResizedCrop
+from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.evaluations.scoring import Examples, score_model
-from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.record.description import digest_settings_and_model
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.vectors.rng import Purpose, create_generator
 from strategies import fedavg, local_sgd, mime, scaffold
 from tests.support.choices import sample

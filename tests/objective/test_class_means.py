@@ -2,7 +2,8 @@
 
 import pytest
 
-from fedlocal.objective.class_means import ClassMeans, NearClassMeans
+from fedlocal.objective.class_means import NearClassMeans
+from fedlocal.slots.mixing import ClassMeans
 
 
 def plain(output, target):

@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from fedlocal import MOON, simulate
-from fedlocal.objective.loss_context import LossContext, takes_context
+from fedlocal import MOON, LossContext, simulate
+from fedlocal.objective.loss_context import takes_context
 from strategies import fedproto, local_sgd
 from tests.support.usercode import plain
 from tests.support.usercode.context import RUNTIMES, Net, clients

@@ -9,9 +9,8 @@ from torch.func import grad, vmap
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal import MAE, MSE, NLL, BinaryCrossEntropy, CrossEntropy, FedNTD, Huber
+from fedlocal import MAE, MSE, NLL, BinaryCrossEntropy, CrossEntropy, FedNTD, Huber, Loop, Vmapped
 from fedlocal.objective.losses import cross_entropy
-from fedlocal.runtime import Loop, Vmapped
 from strategies import local_sgd
 
 N, C = 12, 4

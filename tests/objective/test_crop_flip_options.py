@@ -6,8 +6,7 @@ import torch
 from scipy import ndimage, stats
 from torchvision.transforms import functional as TF
 
-from fedlocal.objective.augment import CropFlip, DenseTargets
-from fedlocal.runtime import Loop, Vmapped
+from fedlocal import CropFlip, DenseTargets, Loop, Vmapped
 from strategies import fedavg
 from tests.support.problems.pictures import simulation
 from tests.support.runs import final, largest_difference

@@ -10,10 +10,17 @@ from torch.nn import functional as F
 
 import fedlocal
 import strategies
-from fedlocal import MSE, BinaryCrossEntropy, CrossEntropy
-from fedlocal.objective.augment import CropFlip, DenseTargets, MovesTargets, ResizedCrop
-from fedlocal.rounds.attacks import Backdoor
-from fedlocal.runtime import Vmapped
+from fedlocal import (
+    MSE,
+    Backdoor,
+    BinaryCrossEntropy,
+    CropFlip,
+    CrossEntropy,
+    DenseTargets,
+    MovesTargets,
+    ResizedCrop,
+    Vmapped,
+)
 from fedlocal.slots.period import Epochs
 
 H, W = 6, 9

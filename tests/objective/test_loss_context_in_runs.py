@@ -7,11 +7,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal import simulate
+from fedlocal import Checkpointing, Vmapped, simulate
 from fedlocal.builders.run import build
-from fedlocal.rounds.privacy.example import check_per_example_gradients
-from fedlocal.runs.checkpoints.checkpoint import Checkpointing
-from fedlocal.runtime import Vmapped
+from fedlocal.rounds.privacy.checks import check_per_example_gradients
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError
 from strategies import fedavg, fedprox, local_sgd, mime, scaffold

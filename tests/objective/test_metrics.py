@@ -11,19 +11,19 @@ from torchmetrics import SumMetric
 from torchmetrics.classification import MulticlassAUROC, MulticlassF1Score
 
 import fedlocal
-from fedlocal import BinaryCrossEntropy
-from fedlocal.objective.metrics import (
+from fedlocal import (
     AUROC,
     R2,
     BalancedAccuracy,
-    Evaluated,
+    BinaryCrossEntropy,
+    Evaluate,
     MacroF1,
     MeanAbsoluteError,
     MeanSquaredError,
     TopKAccuracy,
 )
+from fedlocal.objective.metrics import Evaluated
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics, compute_metric
-from fedlocal.rounds.evaluations.scoring import Evaluate
 from strategies import local_sgd
 from tests.support.problems.ragged import ragged_clients, small_model
 from tests.support.rounds.evaluated import evaluated

@@ -9,20 +9,18 @@ import torch
 from torch import nn
 
 import fedlocal
+from fedlocal import CropFlip, Loop, ResizedCrop, RoundPlan, Vmapped
 from fedlocal.builders.run import build
 from fedlocal.data import digits
 from fedlocal.models import mlp
 from fedlocal.objective import clip_to_norm
-from fedlocal.objective.augment import CropFlip, ResizedCrop
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.losses import cross_entropy, squared_error
-from fedlocal.objective.options import ModelOptions
+from fedlocal.objective.objective import ModelOptions
 from fedlocal.objective.precision import use_product_precision
 from fedlocal.rounds.evaluations.scoring import Examples, score_model
-from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.record.description import digest_settings_and_model
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.settings.errors import ConfigError
 from partitions import dirichlet
 from partitions.statistics import credit

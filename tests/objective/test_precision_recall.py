@@ -6,11 +6,11 @@ import torch
 from sklearn.metrics import precision_recall_fscore_support
 
 import fedlocal
-from fedlocal.objective.accuracy import PredictionRule
 from fedlocal.objective.metrics import Evaluated, Undefined
+from fedlocal.objective.scoring.decision import PredictionRule
 from fedlocal.objective.scoring.metric_counts import MetricCounts
 from fedlocal.settings.compose import compose
-from fedlocal.settings.entries import build_metrics
+from fedlocal.settings.targets import build_metrics
 
 BINARY = fedlocal.Precision(), fedlocal.Recall(), fedlocal.F1()
 MACRO = fedlocal.MacroPrecision(), fedlocal.MacroRecall(), fedlocal.MacroF1()

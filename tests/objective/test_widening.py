@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal.runtime import Vmapped
+from fedlocal import Vmapped
 from strategies import local_sgd
 from tests.support.usercode.plain import seeded
 from tests.support.usercode.writers import Narrow, make_clients

@@ -3,14 +3,14 @@
 import numpy as np
 import pytest
 
-from partitions import _grouping, natural, quantity, statistics
+from partitions import _assignment, natural, quantity, statistics
 
 LABELS = np.random.default_rng(0).integers(-3, 200, 700)
 
 
 @pytest.fixture(params=[1, 7, 64, 1000], autouse=True)
 def block(request, monkeypatch):
-    for module in (_grouping, statistics):
+    for module in (_assignment, statistics):
         monkeypatch.setattr(module, "BLOCK", request.param)
 
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from partitions.dirichlet_prior import dirichlet_prior
+from partitions import dirichlet_prior
 
 LABELS = np.repeat(np.arange(10), 20)
 DRAWS = 300

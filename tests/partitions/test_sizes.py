@@ -6,8 +6,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from partitions import iid, natural, quantity
-from partitions._grouping import split_evenly, split_evenly_with_caps, split_proportionally
-from partitions._repair import enforce_min_size
+from partitions._assignment import (
+    enforce_min_size,
+    split_evenly,
+    split_evenly_with_caps,
+    split_proportionally,
+)
 from partitions.statistics import earth_movers_distance, sizes
 from partitions.storage import digest
 

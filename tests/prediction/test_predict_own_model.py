@@ -6,7 +6,7 @@ import pandas as pd
 import pytest
 
 import fedlocal
-from fedlocal.settings.target_lookup import locate_target
+from fedlocal.settings.targets import locate_target
 
 pytestmark = pytest.mark.extended
 

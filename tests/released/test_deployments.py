@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 import fedlocal
+from fedlocal import read_rows
 from fedlocal.flower.deploy.submissions import SUBMISSION_FILE, load_submission, locate_submission
 from fedlocal.flower.node.store import load_records
 from fedlocal.flower.protocol.sites import load_sites
 from fedlocal.flower.server import run_start
 from fedlocal.jobs.provenance import load_origin
-from fedlocal.report.runs import read_rows
 from fedlocal.runs.record.record import load_record
 from fedlocal.settings.errors import ConfigError
 from tests.released.stored import SITE_RUNS, end_of

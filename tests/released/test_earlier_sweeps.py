@@ -13,7 +13,7 @@ import pytest
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.objective.checks.batch_checks import compute_squared_error
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.selection.unfinished import read_all_runs
+from fedlocal.report.runs import read_all_runs
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from tests.released import (
     corrected_parts,

@@ -11,10 +11,10 @@ import torch
 from packaging.version import Version
 
 import fedlocal
+from fedlocal import load_ledger
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.migrations import FORMAT
 from fedlocal.report.command import main as report
-from fedlocal.rounds.ledger import load_ledger
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from partitions import storage
 from tests.released.stored import (

@@ -15,7 +15,7 @@ from fedlocal.methods.packing import (
     read_state_graph,
     rebuild_packed_value,
 )
-from fedlocal.methods.state.protocol_state import read_internal_state
+from fedlocal.methods.state.store import read_internal_state
 from fedlocal.migrations.states import fit_method_state
 from fedlocal.slots.compress.feedback import FeedbackState
 from fedlocal.utils.tuple_names import find_tuple_class

@@ -5,13 +5,13 @@ import re
 import pytest
 from matplotlib.figure import Figure
 
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
+from fedlocal import read_runs
+from fedlocal.data.metadata import Vocabulary
 from fedlocal.report import write
 from fedlocal.report.command import main
 from fedlocal.report.figures.heat_maps import build_heat_maps
 from fedlocal.report.names import DisplayNames
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.report.tabular.results import build_paper_tables
 from fedlocal.report.webpage.charts import build_partition_charts
 from fedlocal.report.webpage.page import build_curve_section

@@ -2,8 +2,8 @@
 
 import json
 
+from fedlocal import read_runs
 from fedlocal.report.analysis.results import Results, get_metric_direction
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.tabular.csv_files import tabulate_runs
 from tests.support.report.folders import run_folder

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from fedlocal import read_runs
 from fedlocal.report.figures.plots import draw_training_curves
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import Group
 
 pytestmark = pytest.mark.extended

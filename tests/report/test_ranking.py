@@ -11,11 +11,11 @@ import pytest
 import torch
 
 import fedlocal
-from fedlocal.report.analysis import comparable
+from fedlocal import read_runs
+from fedlocal.report.analysis import metrics
 from fedlocal.report.command import main
 from fedlocal.report.ranking import build_answer
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from strategies import fedavg
 from tests.support.report import tables
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
@@ -229,7 +229,7 @@ def test_a_fitted_clock_is_not_called_assumed(tmp_path, show):
 
 def test_the_work_of_a_ranking_grows_linearly(tmp_path, monkeypatch):
     looks = []
-    monkeypatch.setattr(comparable, "_has_personal_parameters", lambda run: bool(looks.append(run)))
+    monkeypatch.setattr(metrics, "_has_personal_parameters", lambda run: bool(looks.append(run)))
     counts = []
     for size in (4, 20):
         for index in range(size):

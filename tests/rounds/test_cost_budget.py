@@ -7,12 +7,11 @@ import torch
 
 import fedlocal
 import strategies
-from fedlocal import Evaluate, Goal
+from fedlocal import Evaluate, FinishedRun, Goal, read_rows, read_runs
 from fedlocal.builders.run import build
+from fedlocal.report.analysis.metrics import AXES, compute_learning_curve
 from fedlocal.report.analysis.results import Measure, Results
-from fedlocal.report.analysis.series import AXES, compute_learning_curve
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import FinishedRun, read_rows, read_runs
 from fedlocal.report.selection.groups import Group
 from fedlocal.rounds.goal import CostBudget, KeepBest
 from fedlocal.settings.search import choose_search_direction, choose_search_metric

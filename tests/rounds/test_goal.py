@@ -4,9 +4,9 @@ import pytest
 import torch
 
 import fedlocal
-from fedlocal.methods.errors import MethodError
-from fedlocal.rounds.goal import Goal
-from strategies.local_sgd import local_sgd
+from fedlocal import Goal
+from fedlocal.utils.checks import MethodError
+from strategies import local_sgd
 from tests.support.problems.least_squares import least_squares, simulate
 
 PROBLEM = least_squares()

@@ -11,11 +11,10 @@ import pytest
 import torch
 
 import fedlocal.rounds.synchronous
-from fedlocal import DropOut
-from fedlocal.rounds.ledger import Ledger, RoundRecord
+from fedlocal import DropOut, Ledger, Loop
+from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.messages.packing import Header, build_dense_layout, pack, unpack
 from fedlocal.rounds.server import run_server_round
-from fedlocal.runtime import Loop
 from fedlocal.slots.compress import (
     QSGD,
     Natural,
@@ -28,11 +27,7 @@ from fedlocal.slots.compress import (
 from fedlocal.slots.sampling import UniformSampling
 from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import take
-from strategies.double_compression import double_compression
-from strategies.fedavg import fedavg
-from strategies.local_sgd import local_sgd
-from strategies.qsparse_local_sgd import qsparse_local_sgd
-from strategies.vrl_sgd import vrl_sgd
+from strategies import double_compression, fedavg, local_sgd, qsparse_local_sgd, vrl_sgd
 from tests.support.problems.least_squares import half_squared_error, simulate, two_layers
 
 ROUNDS, SEED = 8, 3

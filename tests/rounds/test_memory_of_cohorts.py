@@ -11,16 +11,12 @@ from torch import nn
 
 import fedlocal
 import strategies
+from fedlocal import Callback, Checkpointing, ClientPrivacy, Extension, Guard, Loop, Vmapped
 from fedlocal.rounds.cohorts.client_table import ClientTable, TableWriter
 from fedlocal.rounds.cohorts.memory_needs import list_components_needing_each_update
-from fedlocal.rounds.extensions.base import Extension
-from fedlocal.rounds.extensions.guard import Guard
-from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.callbacks import Callback
-from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.runs.trainers import run_to_completion
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.mixing import Median

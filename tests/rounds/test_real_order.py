@@ -7,10 +7,10 @@ from safetensors.torch import load_file
 
 import fedlocal
 import strategies
+from fedlocal import Distributed
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_run
-from fedlocal.runtime import Distributed
-from fedlocal.slots.inner.lr_schedules import CosineRate
+from fedlocal.slots.inner import CosineRate
 from tests.support.ranks import on_ranks
 from tests.support.run_folders import find_warnings
 

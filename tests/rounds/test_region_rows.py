@@ -7,9 +7,8 @@ import pytest
 import torch
 
 import fedlocal
-from fedlocal.rounds.extensions.base import Extension
-from fedlocal.runs.callbacks import Callback
-from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
+from fedlocal import Callback, Checkpointing, Extension
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.vectors.rows import SharedRows
 from fedlocal.vectors.trees import leaves
 from strategies import hierarchical_fedavg

@@ -8,7 +8,7 @@ import torch
 from omegaconf import OmegaConf
 
 import fedlocal
-from fedlocal.report.runs import read_rows
+from fedlocal import read_rows
 from fedlocal.runs.results.predictions_file import load_predictions
 from strategies import fedavg
 

@@ -18,9 +18,8 @@ from omegaconf import OmegaConf
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal import CrossEntropy, simulate
+from fedlocal import CrossEntropy, Vmapped, simulate
 from fedlocal.objective.checks.model_traits import inspect_model
-from fedlocal.runtime import Vmapped
 from fedlocal.slots import Correction
 from strategies import local_sgd, mime
 from tests.support.choices import sample

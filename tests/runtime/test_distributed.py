@@ -11,7 +11,7 @@ import psutil
 import pytest
 from safetensors.torch import load_file
 
-from fedlocal.report.runs import read_rows
+from fedlocal import read_rows
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration

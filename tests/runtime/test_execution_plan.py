@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal import simulate
-from fedlocal.runtime import Vmapped, execution_plan, group_size
+from fedlocal import Vmapped, simulate
+from fedlocal.runtime import execution_plan, groups
 from fedlocal.runtime.execution_plan import StepProbe
 from fedlocal.runtime.tracing import trace
 from fedlocal.runtime.tracing.backends import count_flops, count_graph_flops
@@ -83,7 +83,7 @@ def test_a_sequential_run_is_traced_once_and_without_vmap(monkeypatch, counts, s
 
 def test_vmap_is_not_tried_for_groups_of_one_that_run_side_by_side(monkeypatch, counts):
     monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 0)
-    monkeypatch.setattr(group_size, "MIN_FLOPS_PER_OP", 0)
+    monkeypatch.setattr(groups, "MIN_FLOPS_PER_OP", 0)
     about = planned(counts, perceptron(8), Vmapped(program="recorded"), (1024,), clients=3)
     assert about == "sequential: 3 clients, in parallel threads; local steps recorded"
     assert "vmap trial" not in counts

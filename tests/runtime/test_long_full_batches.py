@@ -6,7 +6,8 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal.runtime import Vmapped, loop, padded
+from fedlocal import Vmapped
+from fedlocal.runtime import groups, loop
 from fedlocal.runtime.tracing import trace
 from strategies import mime
 
@@ -38,7 +39,7 @@ def test_the_traces_do_not_grow_with_a_large_client(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "stack", [loop._to_index_tensor, lambda one, like: padded._pad_and_stack([one], like)]
+    "stack", [loop._to_index_tensor, lambda one, like: groups._pad_and_stack([one], like)]
 )
 def test_a_batch_that_all_steps_share_is_held_once(stack):
     held = stack(np.broadcast_to(np.arange(5), (7, 5)), torch.zeros(1))

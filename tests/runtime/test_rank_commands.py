@@ -12,10 +12,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from fedlocal import Distributed, read_rows
 from fedlocal.cli.main import main
-from fedlocal.report.runs import read_rows
 from fedlocal.runs.ranks import RankTrainer
-from fedlocal.runtime import Distributed
 from fedlocal.utils.machine.launchers import PORTS, export_torchrun_variables, read_slurm_task_info
 from tests.support.ranks import run_tasks, srun_variables
 

@@ -13,20 +13,16 @@ from torch import nn
 
 import fedlocal
 import strategies as s
-from fedlocal.rounds.attacks import SignFlip
+from fedlocal import Checkpointing, Deadline, Loop, SignFlip, Vmapped
 from fedlocal.rounds.client import client
 from fedlocal.rounds.clock.fitted import count_round_load, read_workload
 from fedlocal.rounds.cohorts.streaming import train_groups
-from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ranks import transfers
-from fedlocal.rounds.ranks.tables import list_stored_clients
+from fedlocal.rounds.ranks.population import list_stored_clients
 from fedlocal.runs import ranks as rank_start
-from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.ranks import RankTrainer
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Timing
-from fedlocal.slots.compress import QSGD, RandomK, ScaledSign, TopK
-from fedlocal.slots.compress.event_trigger import Triggered
+from fedlocal.slots.compress import QSGD, RandomK, ScaledSign, TopK, Triggered
 from fedlocal.slots.mixing import FLTrust, Median, PrivateMean
 from fedlocal.slots.period import Epochs
 from tests.support.problems import ragged

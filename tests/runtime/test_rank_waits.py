@@ -14,14 +14,12 @@ from torch import nn
 
 import fedlocal
 import strategies as s
+from fedlocal import Checkpointing, Distributed, Goal
 from fedlocal.rounds import single_round, synchronous
 from fedlocal.rounds.cohorts.cohort import restrict_plan_members
-from fedlocal.rounds.goal import Goal
-from fedlocal.rounds.ranks import training, transfers, uploads
-from fedlocal.runs import ranks, trainers
-from fedlocal.runs.callbacks import checkpoints
-from fedlocal.runs.checkpoints.checkpoint import Checkpointing
-from fedlocal.runtime import Distributed
+from fedlocal.rounds.ranks import training, transfers
+from fedlocal.rounds.ranks import training as uploads
+from fedlocal.runs import driver, ranks, trainers
 from fedlocal.runtime.distributed import set_up_ranks
 from fedlocal.slots.compress import ScaledSign
 from fedlocal.utils.checks import RankError
@@ -106,7 +104,7 @@ def list_checkpoints_with_a_slow_clock(slow_rank):
 
     case = {"strategy": FEDAVG, "rounds": 9, "checkpoint": Checkpointing(every=100)}
     with (
-        patch.object(checkpoints, "monotonic", lambda: 60 * minutes[0]),
+        patch.object(driver, "monotonic", lambda: 60 * minutes[0]),
         patch.object(ranks.RankTrainer, "save", record_and_save),
     ):
         simulate(case | {"resume": f"run{slow_rank}"}, on_round=pass_time)

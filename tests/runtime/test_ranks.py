@@ -16,19 +16,14 @@ from torch.nn import functional as F
 
 import fedlocal
 import strategies as s
+from fedlocal import Checkpointing, Deadline, Distributed, DropOut, Extension, Goal, Guard, Loop
 from fedlocal.rounds.cohorts.client_table import ClientTable
-from fedlocal.rounds.extensions.availability import DropOut
-from fedlocal.rounds.extensions.base import Extension
-from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.extensions.guard import Guard
-from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.ranks.group import Ranks
-from fedlocal.rounds.ranks.tables import PartialTable, ReceivedStateStore, list_stored_clients
+from fedlocal.rounds.ranks.population import PartialTable, ReceivedStateStore, list_stored_clients
 from fedlocal.runs import ranks
-from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.runs.ranks import RankTrainer
 from fedlocal.runs.warnings_file import read_warnings
-from fedlocal.runtime import Distributed, Loop
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.mixing import MeanOfNoisyChanges, Median, PrivateMean
 from fedlocal.slots.period import Epochs

@@ -5,11 +5,11 @@ import pytest
 from sklearn.metrics import mean_absolute_error, mean_squared_error
 
 import fedlocal
-from fedlocal.builders import run_definition
+from fedlocal import read_runs
+from fedlocal.builders import run
 from fedlocal.migrations.results import fill_errors_in_file_units
-from fedlocal.report.analysis.comparable import find_standardized_columns
+from fedlocal.report.analysis.metrics import find_standardized_columns
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.report.tabular.results import build_paper_tables
 from tests.support.prices import PRICES, write_prices
 from tests.support.report.tables import read_texts
@@ -44,7 +44,7 @@ def test_errors_are_those_of_the_predictions(cli, tables, strategy):
 def test_runs_without_the_columns_resume_and_are_reported(cli, summary, here, tables, monkeypatch):
     summary(*RUN, "rounds=2", name="new")
     with monkeypatch.context() as patch:
-        patch.setattr(run_definition, "_add_errors_in_file_units", lambda metrics, _: metrics)
+        patch.setattr(run, "_add_errors_in_file_units", lambda metrics, _: metrics)
         summary(*RUN, "rounds=1", "checkpoint.keep=true", name="old")
     [new] = read_runs([here / "new"])
     expected = pd.DataFrame(new.history).filter(like="file_units")

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from fedlocal import read_runs
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.columns import split_comparison_keys
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError

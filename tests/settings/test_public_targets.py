@@ -6,7 +6,7 @@ import runpy
 import pytest
 from hydra.utils import get_object
 
-from fedlocal.settings.target_lookup import locate_target
+from fedlocal.settings.targets import locate_target
 from tests.support.paths import ROOT
 
 

@@ -11,8 +11,8 @@ import torch
 
 from fedlocal import Vmapped
 from fedlocal.data import Dataset
+from fedlocal.flower.deploy.allow.admission import _read_overrides
 from fedlocal.flower.deploy.allow.overrides import check_overrides, parse_literal_overrides
-from fedlocal.flower.deploy.allow.reply import _read_overrides
 from fedlocal.flower.deploy.allow.rules import NotAllowed
 from fedlocal.report.command import main as report
 from fedlocal.settings.compose import build_run_metadata, compose

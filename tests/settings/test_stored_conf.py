@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.flower.engine.runtime import FlowerEngine
+from fedlocal.flower import FlowerEngine
 from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.migrations import FORMAT
 from fedlocal.settings.compose import compose

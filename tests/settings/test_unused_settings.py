@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 from omegaconf import OmegaConf
 
+from fedlocal import read_runs
 from fedlocal.builders.components import build_configured_strategy
 from fedlocal.builders.run import build
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.tabular.csv_files import tabulate_runs
 from fedlocal.settings.compose import build_config_for_trackers, build_run_metadata, compose

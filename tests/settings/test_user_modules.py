@@ -11,7 +11,7 @@ import pytest
 from fedlocal.builders.data import build_dataset
 from fedlocal.builders.data_function import DataFunction
 from fedlocal.settings.compose import compose
-from fedlocal.settings.target_lookup import locate_target
+from fedlocal.settings.targets import locate_target
 from tests.support.data.splits import RUN, WAYS, number_rows, write_function
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 

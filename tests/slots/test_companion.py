@@ -9,7 +9,7 @@ from torch import nn
 
 import fedlocal
 from fedlocal.slots import Companion
-from strategies.local_sgd import local_sgd
+from strategies import local_sgd
 from tests.support.problems.least_squares import RUNTIMES, distance, leaves, mean_output
 from tests.support.slots.companions import (
     run,

@@ -8,14 +8,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.extensions.availability import DropOut
-from fedlocal.rounds.extensions.deadline import Deadline
+from fedlocal import Clock, Deadline, DropOut, Vmapped
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.record.description import compute_run_identity
 from fedlocal.runs.trainers import run_to_completion
-from fedlocal.runtime import Vmapped
 from fedlocal.slots import Correction
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.sampling import Attendance, UniformSampling

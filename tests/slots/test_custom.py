@@ -13,15 +13,13 @@ import torch
 from torch import nn
 
 import fedlocal
+from fedlocal import Deadline, Distributed, Guard, Vmapped
 from fedlocal.flower.user_app.strategy_checks import (
     can_send_state_dict,
     check_client_state_supported,
     check_supports_user_loop,
 )
-from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.messages.packing import OVERHEAD
-from fedlocal.runtime import Distributed, Vmapped
 from fedlocal.slots import Companion, Correction, Mixing
 from fedlocal.slots.adapters import Adapters
 from fedlocal.slots.compress import ErrorFeedback, Identity

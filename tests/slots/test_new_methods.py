@@ -13,11 +13,11 @@ import pytest
 import torch
 from torch import Tensor
 
+from fedlocal import Strategy
 from fedlocal.slots import Correction, Guarantee, InnerOptimiser, Mixing, View
 from fedlocal.slots.compress import ErrorFeedback, TopK
-from fedlocal.slots.inner.sgd import Momentum
+from fedlocal.slots.inner import Momentum
 from fedlocal.slots.period import ConstantPeriod
-from fedlocal.slots.strategy import Strategy
 from strategies import vrl_sgd
 from tests.support.choices import sample
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate

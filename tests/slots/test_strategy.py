@@ -4,15 +4,13 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from fedlocal import Strategy
 from fedlocal.slots import Correction, OuterOptimiser, Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
-from fedlocal.slots.outer import OuterSGD
+from fedlocal.slots.outer import OuterSGD, SlowMomentum
 from fedlocal.slots.period import ConstantPeriod, Epochs
-from fedlocal.slots.strategy import Strategy
-from strategies.d_pasgd import d_pasgd
-from strategies.local_sgd import local_sgd
-from strategies.slowmo import SlowMomentum
-from strategies.vrl_sgd import DriftCorrection, vrl_sgd
+from strategies import d_pasgd, local_sgd, vrl_sgd
+from strategies.vrl_sgd import DriftCorrection
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from fedlocal.vectors.rng import Purpose, create_generator
-from strategies.ad_psgd import ad_psgd
+from strategies import ad_psgd
 from tests.oracles.ad_psgd import ad_psgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.timing import CLOCKS, away

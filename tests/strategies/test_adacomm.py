@@ -3,10 +3,9 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from fedlocal import Clock
-from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.adacomm import adacomm
+from fedlocal import Clock, Evaluate
+from fedlocal.slots.inner import StepRate
+from strategies import adacomm
 from tests.oracles import adacomm as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

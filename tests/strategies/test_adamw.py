@@ -7,10 +7,9 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal import CrossEntropy
-from fedlocal.rounds.privacy import ExamplePrivacy
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.adamw import adamw
+from fedlocal import CrossEntropy, ExamplePrivacy
+from fedlocal.slots.inner import StepRate
+from strategies import adamw
 from tests.support.problems.least_squares import distance
 from tests.support.problems.tokens import (
     CLASSES,

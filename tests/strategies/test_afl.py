@@ -2,8 +2,8 @@ import pytest
 import torch
 
 from fedlocal.slots import Round
-from strategies.afl import WorstMixture, afl, project_onto_simplex
-from strategies.minibatch_sgd import minibatch_sgd
+from strategies import afl, minibatch_sgd
+from strategies.afl import WorstMixture, project_onto_simplex
 from tests.oracles.fair import afl as oracle
 from tests.oracles.fair import losses_of
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate

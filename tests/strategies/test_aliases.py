@@ -11,7 +11,7 @@ from fedlocal.builders.run import build
 from fedlocal.report.names import DisplayNames
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError
-from strategies.fedopt import fedopt
+from strategies import fedopt
 from tests.support.runs import final
 from tests.support.strategies_in_conf import OF_FEDOPT, composed, options_of, strategy_of
 

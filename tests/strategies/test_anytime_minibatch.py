@@ -1,9 +1,8 @@
 import numpy as np
 import pytest
 
-from fedlocal import Clock
-from fedlocal.data.clients.clients import Clients
-from strategies.anytime_minibatch import anytime_minibatch
+from fedlocal import Clients, Clock
+from strategies import anytime_minibatch
 from tests.oracles import anytime_minibatch as oracle
 from tests.support.problems.least_squares import distance, least_squares, linear_gradient, simulate
 

@@ -2,8 +2,8 @@ import numpy as np
 import pytest
 import torch
 
-from strategies.apfl import InterpolationState, Mixture, apfl
-from strategies.fedavg import fedavg
+from strategies import apfl, fedavg
+from strategies.apfl import InterpolationState, Mixture
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.problems.two_clients import of_each, vector
 

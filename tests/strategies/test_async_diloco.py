@@ -2,7 +2,7 @@ from dataclasses import replace
 
 import pytest
 
-from fedlocal.rounds.clock import Clock
+from fedlocal import Clock
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.outer import OuterSGD
 from strategies import async_diloco, diloco

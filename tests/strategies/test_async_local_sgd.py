@@ -2,16 +2,15 @@ from dataclasses import replace
 
 import pytest
 
+from fedlocal import Clock
 from fedlocal.rounds.asynchronous import InFlight
-from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
-from fedlocal.slots.inner.sgd import Momentum
+from fedlocal.slots.inner import Momentum
 from fedlocal.slots.outer import OuterSGD
-from strategies.async_local_sgd import async_local_sgd
-from strategies.local_sgd import local_sgd
+from strategies import async_local_sgd, local_sgd
 from tests.oracles.async_local_sgd import async_local_sgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.problems.ragged import simulation

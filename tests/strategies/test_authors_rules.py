@@ -6,15 +6,10 @@ import torch
 
 import strategies
 from fedlocal.builders.components import build_configured_strategy
+from fedlocal.slots import ParamSpec
 from fedlocal.slots.compress import DCT, ChunkedTopK, TopK
-from fedlocal.slots.inner.lr_schedules import StepRate
-from fedlocal.vectors.trees import ParamSpec
-from strategies.decoupled_diloco import decoupled_diloco
-from strategies.demo import demo
-from strategies.ef21 import ef21
-from strategies.ef21_bc import ef21_bc
-from strategies.local_adam import local_adam
-from strategies.sparse_loco import sparse_loco
+from fedlocal.slots.inner import StepRate
+from strategies import decoupled_diloco, demo, ef21, ef21_bc, local_adam, sparse_loco
 from tests.oracles import authors_rules as oracle
 from tests.oracles.compressors import top_k
 from tests.support.choices import sample

@@ -1,7 +1,7 @@
 import pytest
 
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.bmuf import bmuf
+from fedlocal.slots.inner import StepRate
+from strategies import bmuf
 from tests.oracles import bmuf as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

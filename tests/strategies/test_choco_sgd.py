@@ -12,8 +12,8 @@ from fedlocal.slots.compress import (
     TernGrad,
     TopK,
 )
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.choco_sgd import choco_sgd
+from fedlocal.slots.inner import StepRate
+from strategies import choco_sgd
 from tests.oracles import choco_sgd as oracle
 from tests.oracles.compressors import identity, per_layer, scaled_sign, top_k
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers

@@ -1,7 +1,7 @@
 import pytest
 
 from fedlocal.slots.compress import QSGD, TopK, error_feedback
-from strategies.cocod_sgd import cocod_sgd
+from strategies import cocod_sgd
 from tests.oracles import cocod_sgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from fedlocal.slots.compress import TopK
-from fedlocal.slots.inner.lr_schedules import StepRate
+from fedlocal.slots.inner import StepRate
 from fedlocal.slots.outer import OuterSGD
-from strategies.cooperative_sgd import cooperative_sgd
+from strategies import cooperative_sgd
 from tests.oracles import cooperative_sgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from fedlocal.rounds.messages.packing import OVERHEAD
-from strategies.d_pasgd import d_pasgd
+from strategies import d_pasgd
 from tests.oracles import d_pasgd as oracle
 from tests.support.problems.least_squares import (
     constant_gradients,

@@ -1,7 +1,7 @@
 import pytest
 
 from fedlocal.rounds.messages.packing import OVERHEAD
-from strategies.d_psgd import d_psgd
+from strategies import d_psgd
 from tests.oracles import d_psgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

@@ -5,7 +5,7 @@ import pytest
 
 from fedlocal.builders.components import build_configured_strategy
 from fedlocal.slots.compress import DCT, ChunkedTopK, TernGrad
-from fedlocal.slots.inner.lr_schedules import StepRate
+from fedlocal.slots.inner import StepRate
 from strategies import demo
 from tests.oracles import low_communication as oracle
 from tests.oracles.chunks import by_tensor, top_of_waves

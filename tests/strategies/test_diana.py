@@ -1,6 +1,6 @@
 import pytest
 
-from strategies.diana import diana
+from strategies import diana
 from tests.oracles import shifted as oracle
 from tests.support.problems.least_squares import distance
 from tests.support.strategies.shifted import (

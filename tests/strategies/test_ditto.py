@@ -4,9 +4,9 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal.rounds.evaluations.scoring import Evaluate
-from strategies.ditto import Ditto, DittoState, ditto
-from strategies.fedavg import fedavg
+from fedlocal import Evaluate
+from strategies import ditto, fedavg
+from strategies.ditto import Ditto, DittoState
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.problems.two_clients import of_each, vector
 

@@ -1,8 +1,8 @@
 import pytest
 
 from fedlocal.slots.compress import Identity, PerLayer, ScaledSign, TopK
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.double_compression import double_compression
+from fedlocal.slots.inner import StepRate
+from strategies import double_compression
 from tests.oracles import double_compression as oracle
 from tests.oracles.compressors import identity, per_layer, scaled_sign, top_k
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers

@@ -1,13 +1,12 @@
 import numpy as np
 import pytest
 
+from fedlocal import Strategy
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.slots.compress import TopK
-from fedlocal.slots.inner.sgd import Momentum
-from fedlocal.slots.strategy import Strategy
-from strategies.dynamic_averaging import dynamic_averaging
-from strategies.scaffold import scaffold
+from fedlocal.slots.inner import Momentum
+from strategies import dynamic_averaging, scaffold
 from tests.oracles import dynamic_averaging as oracle
 from tests.support.problems import ragged
 from tests.support.problems.least_squares import distance, least_squares, simulate

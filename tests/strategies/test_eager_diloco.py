@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.rounds.clock import Clock
+from fedlocal import Clock
 from strategies import diloco, eager_diloco
 from tests.oracles.diloco_variants import eager
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate

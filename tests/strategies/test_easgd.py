@@ -2,8 +2,8 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.rounds.clock import Clock
-from strategies.easgd import easgd
+from fedlocal import Clock
+from strategies import easgd
 from tests.oracles import easgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.timing import CLOCKS, away

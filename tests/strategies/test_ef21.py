@@ -3,7 +3,7 @@ import pytest
 from fedlocal.slots.compress import (
     TopK,
 )
-from strategies.ef21 import ef21
+from strategies import ef21
 from tests.oracles import shifted as oracle
 from tests.oracles.compressors import top_k
 from tests.support.problems.least_squares import distance

@@ -4,7 +4,7 @@ from fedlocal.slots.compress import (
     TopK,
 )
 from fedlocal.vectors.rng import Purpose
-from strategies.ef21_bc import ef21_bc
+from strategies import ef21_bc
 from tests.oracles import shifted as oracle
 from tests.oracles.compressors import top_k
 from tests.support.problems.least_squares import distance

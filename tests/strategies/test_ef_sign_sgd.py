@@ -1,11 +1,10 @@
 import numpy as np
 import pytest
 
+from fedlocal.slots import ParamSpec
 from fedlocal.slots.compress import ErrorFeedback, PerLayer, ScaledSign, TopK
-from fedlocal.slots.inner.lr_schedules import StepRate
-from fedlocal.vectors.trees import ParamSpec
-from strategies.ef_sign_sgd import ef_sign_sgd
-from strategies.qsparse_local_sgd import qsparse_local_sgd
+from fedlocal.slots.inner import StepRate
+from strategies import ef_sign_sgd, qsparse_local_sgd
 from tests.oracles import ef_sign_sgd as oracle
 from tests.support.problems.least_squares import distance, simulate, two_layers
 

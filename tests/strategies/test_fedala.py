@@ -7,9 +7,9 @@ import pytest
 import torch
 
 import fedlocal
-from fedlocal.runtime import Loop
-from strategies.fedala import LearnedStart, LearnedStartState, fedala
-from strategies.fedavg import fedavg
+from fedlocal import Loop
+from strategies import fedala, fedavg
+from strategies.fedala import LearnedStart, LearnedStartState
 from strategies.scaffold import ControlVariates
 from tests.support.choices import every_pair
 from tests.support.large_cohorts import as_if_large

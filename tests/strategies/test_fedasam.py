@@ -3,11 +3,9 @@ from dataclasses import replace
 import pytest
 import torch
 
-from fedlocal.slots import View
+from fedlocal.slots import ParamSpec, View
 from fedlocal.slots.correction import AdaptivelySharpnessAware
-from fedlocal.vectors.trees import ParamSpec
-from strategies.fedasam import fedasam
-from strategies.fedavg import fedavg
+from strategies import fedasam, fedavg
 from tests.oracles.sharpness import fedsam as oracle
 from tests.support.problems.least_squares import (
     RUNTIMES,

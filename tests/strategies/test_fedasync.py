@@ -1,9 +1,8 @@
 import pytest
 import torch
 
-from strategies.fedasync import ModelMixing, fedasync
-from strategies.fedbuff import fedbuff
-from strategies.local_sgd import local_sgd
+from strategies import fedasync, fedbuff, local_sgd
+from strategies.fedasync import ModelMixing
 from tests.oracles.fedbuff import fedasync as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.timing import CLOCKS, away

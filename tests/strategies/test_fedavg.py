@@ -2,8 +2,8 @@ import math
 
 import pytest
 
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.fedavg import fedavg
+from fedlocal.slots.inner import StepRate
+from strategies import fedavg
 from tests.oracles import fedavg as oracle
 from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, repeated_rows, simulate

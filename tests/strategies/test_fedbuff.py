@@ -4,12 +4,10 @@ import pytest
 import torch
 
 from fedlocal.slots import Round, Timing
-from fedlocal.slots.inner.sgd import Momentum
+from fedlocal.slots.inner import Momentum
 from fedlocal.vectors.rng import Purpose, create_generator
-from strategies.async_local_sgd import async_local_sgd
-from strategies.fedavg import fedavg
-from strategies.fedbuff import BufferedMean, fedbuff
-from strategies.fedopt import fedopt
+from strategies import async_local_sgd, fedavg, fedbuff, fedopt
+from strategies.fedbuff import BufferedMean
 from tests.oracles.fedbuff import fedbuff as oracle
 from tests.oracles.fedbuff import limited_fedbuff
 from tests.support.problems.least_squares import distance, least_squares, simulate

@@ -2,8 +2,7 @@ import numpy as np
 import pytest
 import torch
 
-from strategies.fedavg import fedavg
-from strategies.fedcm import fedcm
+from strategies import fedavg, fedcm
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()

@@ -4,7 +4,7 @@ import pytest
 
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.mixing import WeightedMean
-from strategies.feddyn import feddyn
+from strategies import feddyn
 from tests.oracles import feddyn as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

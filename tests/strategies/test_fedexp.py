@@ -3,8 +3,8 @@ import pytest
 import torch
 
 from fedlocal.slots import Round
-from strategies.fedavg import fedavg
-from strategies.fedexp import Extrapolation, PreviousGlobalModel, fedexp
+from strategies import fedavg, fedexp
+from strategies.fedexp import Extrapolation, PreviousGlobalModel
 from tests.support.problems.least_squares import (
     RUNTIMES,
     distance,

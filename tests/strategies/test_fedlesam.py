@@ -4,8 +4,8 @@ import torch
 
 from fedlocal.slots import View
 from fedlocal.slots.correction import Chain
-from strategies.fedavg import fedavg
-from strategies.fedlesam import GloballySharpnessAware, LastReceivedModel, fedlesam
+from strategies import fedavg, fedlesam
+from strategies.fedlesam import GloballySharpnessAware, LastReceivedModel
 from strategies.scaffold import ControlVariates
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 

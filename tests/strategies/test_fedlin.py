@@ -4,8 +4,7 @@ import numpy as np
 import pytest
 
 from fedlocal.rounds.messages.packing import OVERHEAD
-from strategies.fedavg import fedavg
-from strategies.fedlin import fedlin
+from strategies import fedavg, fedlin
 from tests.support.problems.least_squares import (
     RUNTIMES,
     Problem,

@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from fedlocal.slots import Rate
-from fedlocal.slots.inner.lr_schedules import StepRate
-from fedlocal.slots.inner.sgd import Momentum
-from strategies.fednova import NormalisedMean, fednova
-from strategies.slowmo import SlowMomentum
+from fedlocal.slots.inner import Momentum, StepRate
+from fedlocal.slots.outer import SlowMomentum
+from strategies import fednova
+from strategies.fednova import NormalisedMean
 from tests.oracles import fednova as oracle
 from tests.support.problems.least_squares import distance, repeated_rows, simulate
 

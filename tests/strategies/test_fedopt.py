@@ -1,7 +1,7 @@
 import pytest
 
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.fedopt import fedopt
+from fedlocal.slots.inner import StepRate
+from strategies import fedopt
 from tests.oracles import fedopt as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

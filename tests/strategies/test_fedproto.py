@@ -12,8 +12,8 @@ from fedlocal.objective.class_means import NearClassMeans
 from fedlocal.slots import Round
 from fedlocal.slots.correction import Proximal, SharpnessAware
 from fedlocal.slots.mixing import ClassMeans
-from strategies.fedproto import MeanOfClasses, fedproto
-from strategies.local_only import local_only
+from strategies import fedproto, local_only
+from strategies.fedproto import MeanOfClasses
 from tests.support.problems.least_squares import RUNTIMES, distance
 from tests.support.problems.ragged import ragged_clients, small_model
 

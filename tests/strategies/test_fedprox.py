@@ -2,7 +2,7 @@ import math
 
 import pytest
 
-from strategies.fedprox import fedprox
+from strategies import fedprox
 from tests.oracles import fedprox as oracle
 from tests.support.problems.least_squares import distance, least_squares, repeated_rows, simulate
 

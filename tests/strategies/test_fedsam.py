@@ -2,8 +2,7 @@ import pytest
 import torch
 
 from fedlocal.slots.correction import SharpnessAware
-from strategies.fedavg import fedavg
-from strategies.fedsam import fedsam
+from strategies import fedavg, fedsam
 from tests.oracles.sharpness import fedsam as oracle
 from tests.support.problems.least_squares import (
     RUNTIMES,

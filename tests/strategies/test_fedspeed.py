@@ -2,9 +2,7 @@ import numpy as np
 import pytest
 import torch
 
-from strategies.feddyn import feddyn
-from strategies.fedprox import fedprox
-from strategies.fedspeed import fedspeed
+from strategies import feddyn, fedprox, fedspeed
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
 PROBLEM = two_layers()

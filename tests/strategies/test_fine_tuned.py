@@ -2,8 +2,7 @@ import numpy as np
 import pytest
 import torch
 
-from strategies.fedavg import fedavg
-from strategies.fine_tuned import fine_tuned
+from strategies import fedavg, fine_tuned
 from tests.support.problems.least_squares import RUNTIMES, least_squares, simulate
 
 PROBLEM = least_squares()

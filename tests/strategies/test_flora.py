@@ -4,10 +4,7 @@ import numpy as np
 import pytest
 from torch import nn
 
-from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.extensions.availability import DropOut
-from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.privacy import ExamplePrivacy
+from fedlocal import Clock, Deadline, DropOut, ExamplePrivacy
 from strategies import ditto, flora
 from tests.oracles.lora import local, means, new_a
 from tests.support.flower.rig import Rig

@@ -4,7 +4,7 @@ from math import inf
 import numpy as np
 import pytest
 
-from fedlocal.rounds.clock import RegionClock
+from fedlocal import RegionClock
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots import Timing
 from fedlocal.slots.period import Grace

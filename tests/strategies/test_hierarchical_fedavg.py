@@ -5,12 +5,11 @@ from math import inf
 import numpy as np
 import pytest
 
+from fedlocal import Clock, Deadline, RegionClock, load_ledger, replay
 from fedlocal.builders.run import build
-from fedlocal.rounds.clock import Clock, RegionClock, Trace
-from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.ledger import load_ledger, pack_records, save_ledger, unpack_records
+from fedlocal.rounds.clock import Trace
+from fedlocal.rounds.ledger import pack_records, save_ledger, unpack_records
 from fedlocal.rounds.messages.packing import OVERHEAD
-from fedlocal.runs.results.retimed import replay
 from fedlocal.slots.correction import NoCorrection
 from strategies import fedavg, hierarchical_fedavg
 from tests.oracles.regions import hierarchical_fedavg as oracle

@@ -4,11 +4,10 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal import Evaluate
 from fedlocal.slots.mixing import Median
-from strategies.fedavg import fedavg
-from strategies.ifca import ClusterMeans, ifca
-from strategies.scaffold import scaffold
+from strategies import fedavg, ifca, scaffold
+from strategies.ifca import ClusterMeans
 from tests.support.problems.least_squares import (
     RUNTIMES,
     Problem,

@@ -6,7 +6,7 @@ from fedlocal.flower.user_app.strategy_checks import check_supports_user_loop
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress import QSGD
 from fedlocal.slots.correction import Chain, Proximal
-from fedlocal.slots.inner.lr_schedules import StepRate
+from fedlocal.slots.inner import StepRate
 from fedlocal.slots.mixing import WeightedMean, as_graph
 from strategies import d_pasgd, k_gt, vrl_sgd
 from tests.oracles import tracking as oracle

@@ -3,7 +3,7 @@ import pytest
 from torch import nn
 
 import fedlocal
-from strategies.local_only import local_only
+from strategies import local_only
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.problems.ragged import ragged_clients
 

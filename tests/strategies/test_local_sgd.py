@@ -1,7 +1,7 @@
 import pytest
 
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.local_sgd import local_sgd
+from fedlocal.slots.inner import StepRate
+from strategies import local_sgd
 from tests.oracles import local_sgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 

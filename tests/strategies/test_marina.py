@@ -1,10 +1,10 @@
 import numpy as np
 import pytest
 
-from fedlocal.data.clients.clients import Clients
+from fedlocal import Clients
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.vectors.rng import Purpose, create_generator
-from strategies.marina import marina
+from strategies import marina
 from tests.oracles import shifted as oracle
 from tests.support.problems.least_squares import distance, linear_gradient, simulate
 from tests.support.strategies.shifted import (

@@ -3,10 +3,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from fedlocal.data.clients.clients import Clients
+from fedlocal import Clients
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress import ErrorFeedback, TopK
-from strategies.mime import mime
+from strategies import mime
 from tests.oracles import mime as oracle
 from tests.support.problems.least_squares import (
     distance,

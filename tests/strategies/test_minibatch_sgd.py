@@ -1,7 +1,7 @@
 import pytest
 
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.minibatch_sgd import minibatch_sgd
+from fedlocal.slots.inner import StepRate
+from strategies import minibatch_sgd
 from tests.oracles import minibatch_sgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

@@ -8,8 +8,7 @@ import pytest
 
 import strategies
 from fedlocal.slots.compress import TopK
-from fedlocal.slots.inner.adamw import AdamW
-from fedlocal.slots.inner.lr_schedules import CosineRate, ExponentialRate, InverseTimeRate
+from fedlocal.slots.inner import AdamW, CosineRate, ExponentialRate, InverseTimeRate
 from tests.support.strategies_in_conf import NAMES
 
 # Options that have a limit: a threshold that no client ever passes, a step size that stays.

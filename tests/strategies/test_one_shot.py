@@ -1,6 +1,6 @@
 import pytest
 
-from strategies.one_shot import one_shot
+from strategies import one_shot
 from tests.oracles import one_shot as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

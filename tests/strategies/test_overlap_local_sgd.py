@@ -3,7 +3,7 @@ import pytest
 
 from fedlocal import Clock
 from fedlocal.slots.compress import QSGD, Identity, TopK, error_feedback
-from strategies.overlap_local_sgd import overlap_local_sgd
+from strategies import overlap_local_sgd
 from tests.oracles import overlap_local_sgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

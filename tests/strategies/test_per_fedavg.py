@@ -2,9 +2,9 @@ import numpy as np
 import pytest
 from torch import nn
 
-from fedlocal.data.clients.clients import Clients
-from strategies.fedavg import fedavg
-from strategies.per_fedavg import LookAhead, per_fedavg
+from fedlocal import Clients
+from strategies import fedavg, per_fedavg
+from strategies.per_fedavg import LookAhead
 from tests.support.problems.least_squares import (
     RUNTIMES,
     distance,

@@ -3,8 +3,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from strategies.fedavg import fedavg
-from strategies.pfedme import pfedme
+from strategies import fedavg, pfedme
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.problems.two_clients import TWO_CLIENTS
 

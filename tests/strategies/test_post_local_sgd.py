@@ -1,6 +1,6 @@
 import pytest
 
-from strategies.post_local_sgd import post_local_sgd
+from strategies import post_local_sgd
 from tests.oracles import post_local_sgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

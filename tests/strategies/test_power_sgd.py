@@ -1,9 +1,8 @@
 import pytest
 
 from fedlocal.slots.compress import ErrorFeedback, Identity, PowerSGD
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.minibatch_sgd import minibatch_sgd
-from strategies.power_sgd import power_sgd
+from fedlocal.slots.inner import StepRate
+from strategies import minibatch_sgd, power_sgd
 from tests.oracles import power_sgd as oracle
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate
 from tests.support.problems.matrices import SHAPES, many_outputs

@@ -3,8 +3,8 @@ import torch
 
 from fedlocal.slots import Round
 from fedlocal.slots.mixing import Median
-from strategies.fedavg import fedavg
-from strategies.qffl import FairMean, qffl
+from strategies import fedavg, qffl
+from strategies.qffl import FairMean
 from tests.oracles.fair import losses_of
 from tests.oracles.fair import qffl as oracle
 from tests.support.problems.least_squares import (

@@ -1,8 +1,8 @@
 import pytest
 
 from fedlocal.slots.compress import PerLayer, ScaledSign, TopK
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.qsparse_local_sgd import qsparse_local_sgd
+from fedlocal.slots.inner import StepRate
+from strategies import qsparse_local_sgd
 from tests.oracles import qsparse_local_sgd as oracle
 from tests.oracles.compressors import per_layer, scaled_sign, top_k
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from fedlocal.slots.period import GeometricPeriod
-from strategies.scaffnew import scaffnew
+from strategies import scaffnew
 from tests.oracles import scaffnew as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies_in_conf import strategy_of

@@ -3,11 +3,9 @@ from dataclasses import replace
 import pytest
 
 from fedlocal.slots.compress import ErrorFeedback, TopK
-from fedlocal.slots.inner.adamw import AdamW
-from fedlocal.slots.inner.lr_schedules import StepRate
-from fedlocal.slots.inner.sgd import Momentum
+from fedlocal.slots.inner import AdamW, Momentum, StepRate
 from fedlocal.slots.mixing import WeightedMean
-from strategies.scaffold import scaffold
+from strategies import scaffold
 from tests.oracles import scaffold as oracle
 from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, repeated_rows, simulate

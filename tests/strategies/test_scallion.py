@@ -3,8 +3,7 @@ import pytest
 from fedlocal.slots.compress import (
     Identity,
 )
-from strategies.scaffold import scaffold
-from strategies.scallion import scallion
+from strategies import scaffold, scallion
 from tests.oracles import shifted as oracle
 from tests.support.problems.least_squares import distance, simulate
 from tests.support.strategies.shifted import (

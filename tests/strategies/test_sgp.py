@@ -2,9 +2,9 @@ import numpy as np
 import pytest
 
 from fedlocal.rounds.messages.packing import OVERHEAD
-from fedlocal.slots.inner.lr_schedules import StepRate
+from fedlocal.slots.inner import StepRate
 from fedlocal.slots.mixing import as_graph
-from strategies.sgp import sgp
+from strategies import sgp
 from tests.oracles import sgp as oracle
 from tests.support.problems.least_squares import (
     constant_gradients,

@@ -22,13 +22,7 @@ from fedlocal.slots.compress import (
 )
 from fedlocal.slots.compress.shifted import ReceiverState, Shifted, ShiftedBroadcast
 from fedlocal.slots.correction import NoCorrection
-from strategies.diana import diana
-from strategies.ef21 import ef21
-from strategies.ef21_bc import ef21_bc
-from strategies.local_sgd import local_sgd
-from strategies.marina import marina
-from strategies.minibatch_sgd import minibatch_sgd
-from strategies.scallion import scallion
+from strategies import diana, ef21, ef21_bc, local_sgd, marina, minibatch_sgd, scallion
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.problems.ragged import simulation
 from tests.support.runs import final

@@ -6,8 +6,8 @@ import pytest
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots import Field
 from fedlocal.slots.compress import Identity, ScaledSign, TernGrad
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.sign_sgd import sign_sgd
+from fedlocal.slots.inner import StepRate
+from strategies import sign_sgd
 from strategies.vrl_sgd import DriftCorrection
 from tests.oracles import sign_sgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate

@@ -1,7 +1,7 @@
 import pytest
 
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.slowmo import slowmo
+from fedlocal.slots.inner import StepRate
+from strategies import slowmo
 from tests.oracles import slowmo as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

@@ -11,8 +11,8 @@ from fedlocal.slots.compress import (
     ScaledSign,
     TopK,
 )
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.sparq_sgd import sparq_sgd
+from fedlocal.slots.inner import StepRate
+from strategies import sparq_sgd
 from tests.oracles import sparq_sgd as oracle
 from tests.oracles.compressors import identity, scaled_sign, top_k
 from tests.support.problems.least_squares import distance, least_squares, simulate

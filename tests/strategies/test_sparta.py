@@ -3,7 +3,7 @@ import pytest
 import torch
 
 from fedlocal.rounds.messages.packing import OVERHEAD
-from fedlocal.slots.compress.masked import RandomMask
+from fedlocal.slots.compress import RandomMask
 from strategies import diloco, sparta
 from tests.oracles import streaming as oracle
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers

@@ -2,8 +2,8 @@ import numpy as np
 import pytest
 
 from fedlocal.slots.compress import ErrorFeedback, Identity, ScaledSign, TopK
-from fedlocal.slots.inner.lr_schedules import StepRate
-from strategies.squarm_sgd import squarm_sgd
+from fedlocal.slots.inner import StepRate
+from strategies import squarm_sgd
 from tests.oracles import squarm_sgd as oracle
 from tests.oracles.compressors import identity, scaled_sign, top_k
 from tests.support.problems.least_squares import distance, least_squares, simulate

@@ -4,13 +4,10 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.ledger import load_ledger, pack_records, save_ledger, unpack_records
+from fedlocal import Clock, Deadline, load_ledger, replay
+from fedlocal.rounds.ledger import pack_records, save_ledger, unpack_records
 from fedlocal.rounds.messages.packing import OVERHEAD
-from fedlocal.runs.results.retimed import replay
-from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
-from fedlocal.slots.compress.masked import Fragments
+from fedlocal.slots.compress import QSGD, ErrorFeedback, Fragments, TopK
 from fedlocal.slots.mixing.partial import PartialMean, restrict_to_mask
 from fedlocal.slots.period import ConstantPeriod
 from strategies import diloco, scaffold, streaming_diloco

@@ -2,10 +2,8 @@ from dataclasses import replace
 
 import pytest
 
-from fedlocal.slots.inner.adamw import AdamW
-from fedlocal.slots.inner.lr_schedules import StepRate
-from fedlocal.slots.inner.sgd import LARS, Momentum
-from strategies.vrl_sgd import vrl_sgd
+from fedlocal.slots.inner import LARS, AdamW, Momentum, StepRate
+from strategies import vrl_sgd
 from tests.oracles import vrl_sgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from fedlocal.rounds.clock.fitted import FittedClock, read_workload, write_clock
-from fedlocal.runs.results.workload import summarize_workload
+from fedlocal.runs.results.timing import summarize_workload
 
 
 def write_clock_for(sim, path, **terms):

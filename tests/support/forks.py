@@ -20,11 +20,11 @@ from typing import Any, NamedTuple, NoReturn
 import psutil
 import pytest
 
+from fedlocal import read_rows
 from fedlocal.cli.main import main as fedlocal
 from fedlocal.jobs import run_files
 from fedlocal.report import write
 from fedlocal.report.command import main as report
-from fedlocal.report.runs import read_rows
 from tests.support.runs import MEASURED
 
 __all__ = [

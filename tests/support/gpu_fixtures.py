@@ -4,11 +4,11 @@ import pytest
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.hydra_config import HydraConfig
 
+from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.engine import runtime
 from fedlocal.flower.node.build import clear_node_caches
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.settings.compose import KNOWN_COMPOSITIONS
 from fedlocal.utils.outputs import DuplicateLogFilter
 from tests.support import fake_cuda

@@ -1,10 +1,11 @@
 """Runs round by round, and how far two of them are apart."""
 
+from fedlocal import Tree
 from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.single_round import run_single_round
-from fedlocal.vectors.trees import Tree, leaves, tree_map
+from fedlocal.vectors.trees import leaves, tree_map
 
 # What a summary tells of the time that the run took.
 MEASURED = ("wall_seconds", "training_seconds", "evaluation_seconds", "other_seconds")

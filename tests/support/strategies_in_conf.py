@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from omegaconf import DictConfig, OmegaConf
 
+from fedlocal import Strategy
 from fedlocal.builders.components import build_configured_strategy as configured
 from fedlocal.settings.compose import compose_overrides
 from fedlocal.settings.hydra_state import register_resolvers
-from fedlocal.slots.strategy import Strategy
 from tests.support.paths import ROOT
 
 # The files that are put in here name the resolvers without a prefix.

@@ -1,4 +1,4 @@
-from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal import Evaluate
 from fedlocal.tracking.tracker_group import StdoutTracker
 
 

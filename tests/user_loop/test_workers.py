@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import strategies
 from fedlocal import synchronize
-from fedlocal.rounds.ranks import transfers, uploads
+from fedlocal.rounds.ranks import training, transfers
 from fedlocal.slots.compress import QSGD, TopK
 from fedlocal.user_loop import model as slices
 from tests.support import user_loop as by_hand
@@ -102,7 +102,7 @@ def run_with_and_without_packing():
     for strategy in strategies.vrl_sgd(period=PERIOD, uplink=QSGD(2)), strategies.sparq_sgd():
         packed = script.run(strategy, width=2)
         # This is how the update of a diverged worker travels.
-        with patch.object(uploads, "try_pack_losslessly", return_value=None):
+        with patch.object(training, "try_pack_losslessly", return_value=None):
             results.append((packed, script.run(strategy, width=2)))
     return results
 

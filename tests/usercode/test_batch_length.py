@@ -7,10 +7,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal import simulate
+from fedlocal import Evaluate, Vmapped, simulate
 from fedlocal.objective.checks.rowwise_check import is_output_batch_independent
-from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.runtime import Vmapped
 from strategies import local_sgd, mime
 from tests.support.choices import sample
 from tests.support.usercode import plain

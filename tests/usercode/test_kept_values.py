@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal.runtime import Vmapped
+from fedlocal import Vmapped
 from strategies import local_sgd
 
 torch.manual_seed(0)

@@ -10,13 +10,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from fedlocal import simulate
+from fedlocal import Evaluate, RoundPlan, Vmapped, simulate
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.runtime import Vmapped
 from strategies import local_sgd
 from tests.support.choices import sample
 from tests.support.usercode import plain

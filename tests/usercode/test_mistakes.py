@@ -17,11 +17,10 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import fedlocal
 import strategies
-from fedlocal import MSE, CrossEntropy
+from fedlocal import MSE, CrossEntropy, Vmapped
 from fedlocal.builders.run import build
-from fedlocal.objective.checks.dry_run import IN_PLACE_ADVICE
 from fedlocal.objective.losses import squared_error
-from fedlocal.runtime import Vmapped
+from fedlocal.objective.network.writes import IN_PLACE_ADVICE
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError
 from strategies import local_sgd

@@ -9,9 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from fedlocal import simulate
-from fedlocal.runs.results.result import Result
-from fedlocal.runtime import Vmapped
+from fedlocal import Result, Vmapped, simulate
 from strategies import local_sgd
 from tests.support.choices import sample
 from tests.support.strategies_in_conf import CONF, one_of_each, strategy_of

@@ -8,8 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from fedlocal import Deadline, simulate
-from fedlocal.runtime import Vmapped
+from fedlocal import Deadline, Vmapped, simulate
 from fedlocal.slots import Period, Rate
 from fedlocal.slots.inner.wrappers import OptimizerWrapper
 from fedlocal.slots.period import Epochs

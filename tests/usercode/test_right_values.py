@@ -6,9 +6,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal import accept
+from fedlocal import Evaluate, accept
 from fedlocal.objective.losses import squared_error
-from fedlocal.rounds.evaluations.scoring import Evaluate
 from strategies import local_sgd
 from tests.support.usercode import plain
 from tests.support.usercode.layers import LOSS, RUNTIMES, Writes, clients, dense, trained

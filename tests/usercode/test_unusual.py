@@ -9,12 +9,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from fedlocal import CrossEntropy, simulate
+from fedlocal import CrossEntropy, Vmapped, simulate
 from fedlocal.builders.run import build
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs import trainers
 from fedlocal.runs.results.run_result import build_run_result
-from fedlocal.runtime import Vmapped
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError
 from strategies import local_sgd

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from fedlocal.builders.run import build
-from fedlocal.rounds.cohorts import runner
+from fedlocal.rounds import simulation
 from fedlocal.utils.machine import memory
 from tests.support.strategies_in_conf import composed
 
@@ -78,7 +78,7 @@ def test_large_blocks_are_kept_until_they_are_returned():
 @pytest.mark.parametrize(("free", "kept"), [(10**6, False), (10**12, True)])
 def test_large_blocks_are_kept_only_with_memory_to_spare(monkeypatch, free, kept):
     calls = []
-    monkeypatch.setattr(runner, "LARGEST_BLOCK_BYTES", 1000)
-    monkeypatch.setattr(runner, "read_available_memory", lambda: free)
-    monkeypatch.setattr(runner, "retain_large_freed_blocks", lambda: calls.append(True))
+    monkeypatch.setattr(simulation, "LARGEST_BLOCK_BYTES", 1000)
+    monkeypatch.setattr(simulation, "read_available_memory", lambda: free)
+    monkeypatch.setattr(simulation, "retain_large_freed_blocks", lambda: calls.append(True))
     assert build(composed("device=cpu")).simulation.runner and any(calls) == kept

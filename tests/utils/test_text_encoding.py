@@ -6,9 +6,8 @@ import json
 import numpy as np
 import pytest
 
-from fedlocal import data
+from fedlocal import data, read_availability
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
-from fedlocal.rounds.extensions.availability_trace import read_availability
 from fedlocal.utils.files.reading import read_json, read_numeric_table, read_text, read_toml
 from tests.support.data.frames import read_frame
 

@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from fedlocal.vectors.trees import BufferSpec, ParamSpec, load_flat_vector
+from fedlocal.slots import ParamSpec
+from fedlocal.vectors.trees import BufferSpec, load_flat_vector
 
 
 def flatten(model):

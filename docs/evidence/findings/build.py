@@ -21,7 +21,7 @@ from findings import EXPERIMENTS
 from result_table import HERE, chosen, collect, has_results, judge_findings, last_points, read
 from verdicts import describe_criterion, format_value
 
-from fedlocal.report.analysis.series import COSTS
+from fedlocal.report.analysis.metrics import COSTS
 from fedlocal.report.names import get_metric_label
 
 # The marker names the experiment, unless the page has the same name.

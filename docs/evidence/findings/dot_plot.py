@@ -5,8 +5,7 @@ from pathlib import Path
 import pandas as pd
 
 from fedlocal.report.figures.drawing import set_scale_and_ticks
-from fedlocal.report.figures.layout import has_wide_range
-from fedlocal.report.figures.styles import COLORS
+from fedlocal.report.figures.layout import COLORS, has_wide_range
 from fedlocal.report.names import DEFAULT_NAMES, get_metric_label
 
 

@@ -10,11 +10,10 @@ from findings import EXPERIMENTS
 from result_table import ABSENT, HERE, TO_TARGET, chosen, last_points, settings_of
 from tuning import draw_ranking
 
-from fedlocal.report.analysis.series import AXES, COSTS, Series
+from fedlocal.report.analysis.metrics import AXES, COSTS, Series
 from fedlocal.report.figures.drawing import draw_panels
-from fedlocal.report.figures.layout import Curve, Plot
+from fedlocal.report.figures.layout import Curve, FigureOptions, Plot
 from fedlocal.report.figures.plots import join_points_into_curves
-from fedlocal.report.figures.styles import FigureOptions
 from fedlocal.report.names import get_metric_label
 
 

@@ -13,7 +13,7 @@ from seed_values import summarize_seeds
 from tuning import at_best
 from verdicts import Outcome, judge_finding
 
-from fedlocal.report.analysis.series import (
+from fedlocal.report.analysis.metrics import (
     AXES,
     COSTS,
     compute_learning_curve,

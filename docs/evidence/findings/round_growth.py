@@ -10,7 +10,7 @@ from means_table import build_table_from_means
 from seed_values import parse_seeds, summarize_seeds
 
 from fedlocal.report.figures.drawing import set_scale_and_ticks, set_x_ticks_at_values
-from fedlocal.report.figures.styles import COLORS
+from fedlocal.report.figures.layout import COLORS
 from fedlocal.report.names import DEFAULT_NAMES
 from fedlocal.report.tabular.table import to_markdown
 

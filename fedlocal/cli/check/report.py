@@ -1,35 +1,54 @@
-"""Print the report of `fedlocal-check`, each section as soon as its results are known."""
+"""Run the checks of `fedlocal-check`, and print each section of the report when it is known."""
 
 import logging
 import platform
+import re
 import sys
+import traceback
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
 from io import StringIO
+from itertools import starmap
+from logging.handlers import BufferingHandler
+from math import inf
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
+from typing import Literal, NamedTuple
 
 import torch
+from safetensors.torch import load_file
+from torch import Tensor
 
+from fedlocal.builders.run import build
 from fedlocal.cli.check.cases import (
+    AUTOCAST,
     DeviceTestCase,
     list_all_cases,
     list_quick_cases,
     write_language_model,
     write_synthetic_data_files,
 )
-from fedlocal.cli.check.comparison import (
-    RunOutcome,
-    choose_comparison_dtype,
-    compare_with_cpu,
-    compute_tolerance,
-    describe_error,
-    is_reproducible,
-)
 from fedlocal.cli.check.speed import WORKLOADS, BenchmarkSize, benchmark_workload
+from fedlocal.objective.precision import use_full_precision
+from fedlocal.rounds.metrics import Row
+from fedlocal.rounds.progress import initial_progress
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.local_run import run_to_result
+from fedlocal.runs.results.run_result import build_run_result
+from fedlocal.runs.trainers import run_to_completion
+from fedlocal.runtime.tracing import backends
 from fedlocal.runtime.tracing.cuda_graphs import supports_cuda_graphs
-from fedlocal.utils.machine.device import describe_device, get_gpu_memory_budget
+from fedlocal.runtime.tracing.trace import shorten_error
+from fedlocal.settings.compose import build_run_metadata, compose
+from fedlocal.utils.files.reading import read_json
+from fedlocal.utils.files.run_layout import MODEL, SUMMARY
+from fedlocal.utils.machine.device import (
+    describe_device,
+    get_gpu_memory_budget,
+    has_float64,
+    use_cudnn_determinism,
+)
 from fedlocal.utils.run_warnings import collect_warnings, suppress_warnings
 from fedlocal.utils.source_code import __version__
 from fedlocal.utils.text import escape_control_characters, escape_markdown, format_count
@@ -40,6 +59,12 @@ ON_GPU = BenchmarkSize(clients=10, steps=10, rounds=7)
 ON_CPU = BenchmarkSize(clients=2, steps=3, rounds=3)
 # Cases between two lines of progress.
 _PROGRESS_INTERVAL = 20
+
+# Mixed precision may differ from float32 by its machine epsilon; TF32 has the digits of float16.
+_MIXED_TOLERANCES = {
+    **dict.fromkeys(("precision=bf16", AUTOCAST), torch.finfo(torch.bfloat16).eps),
+    "precision=tf32": torch.finfo(torch.float16).eps,
+}
 
 
 def run_checks_and_print_report(device: torch.device, quick: bool) -> bool:
@@ -212,3 +237,176 @@ def _suppress_output() -> Iterator[None]:
             yield
     finally:
         logging.disable(previous_level)
+
+
+class RunOutcome(NamedTuple):
+    """The result of comparing a case on the device with its reference run on the CPU.
+
+    Attributes:
+        case: The compared case.
+        status: Whether the case passed, failed or was skipped.
+        detail: The reason for a failure or a skip; otherwise how the steps were executed.
+        difference: Largest difference from the reference, as a fraction of the case's tolerance.
+    """
+
+    case: DeviceTestCase
+    status: Literal["passed", "failed", "skipped"]
+    detail: str
+    difference: float = 0.0
+
+
+class _FinalResults(NamedTuple):
+    """The results of a run that are compared between devices.
+
+    Attributes:
+        models: The global parameters, followed by the clients' parameters if they are available.
+        row: The metrics of the last round.
+        executor: Description of how the local steps were executed.
+    """
+
+    models: list[Tensor]
+    row: Row
+    executor: str
+
+
+def choose_comparison_dtype(device: torch.device) -> str:
+    """Return the dtype for comparing a device with the CPU: "float64", or else "float32".
+
+    The latter is for devices that do not support double precision.
+    """
+    return "float64" if has_float64(device) else "float32"
+
+
+def compute_tolerance(dtype: str) -> float:
+    """Return the largest relative difference allowed between results on a device and the CPU.
+
+    It is the square root of the machine epsilon of `dtype`, so half of the digits must agree.
+    """
+    return torch.finfo(getattr(torch, dtype)).eps ** 0.5
+
+
+def compare_with_cpu(case: DeviceTestCase, device: torch.device) -> RunOutcome:
+    """Compare a case on the device with a full-precision `runtime=loop` run on the CPU."""
+    if case.skip_reason:
+        return RunOutcome(case, "skipped", case.skip_reason)
+    dtype = "float32" if "dtype=float32" in case.needs else choose_comparison_dtype(device)
+    line = f"{case.overrides} dtype={dtype}"
+    reference_line = " ".join(
+        one for one in line.split() if not one.startswith(("runtime", "precision="))
+    )
+    reference_line = reference_line.replace(AUTOCAST, "strategy=fedavg")
+    try:
+        with use_full_precision(), _collect_compiler_warnings() as compiler_warnings:
+            expected = _run_in_process(f"{reference_line} runtime=loop device=cpu")
+            run_case = _run_on_flower if case.name == "runtime=flower" else _run_in_process
+            actual = run_case(f"{line} device={device}")
+        difference = max(starmap(_compute_relative_error, _pair_results(actual, expected, dtype)))
+    except Exception as error:
+        return RunOutcome(case, "failed", describe_error(error))
+    tolerance = _MIXED_TOLERANCES.get(case.name, compute_tolerance(dtype))
+    if difference > tolerance:
+        return RunOutcome(case, "failed", f"differs by {difference:.1e} in {dtype}")
+    reason = actual.executor.partition("run eagerly, as ")[2]
+    if reason and not reason.startswith("they cannot be recorded"):
+        # Eager steps have replaced a trace that is wrong on this device.
+        return RunOutcome(case, "failed", reason)
+    if case.name == "runtime.program=compiled" and "steps compiled" not in actual.executor:
+        # The run has continued without the compiler, and so has not tested it.
+        reason = compiler_warnings[0].getMessage() if compiler_warnings else actual.executor
+        return RunOutcome(
+            case, "skipped" if "could not be compiled" in reason else "failed", reason
+        )
+    return RunOutcome(case, "passed", actual.executor, difference / tolerance)
+
+
+def is_reproducible(case: DeviceTestCase, device: torch.device) -> bool:
+    """Return whether two runs of a case with the default settings give the same bits."""
+    line = f"{case.overrides} device={device}"
+    return torch.equal(_run_in_process(line).models[0], _run_in_process(line).models[0])
+
+
+def describe_error(error: Exception) -> str:
+    """Return an error in one line, with the last fedlocal frame of its traceback."""
+    files = ((Path(one.filename), one.lineno) for one in traceback.extract_tb(error.__traceback__))
+    package_folder = Path(__file__).parents[2]
+    places = [
+        f"{f.relative_to(package_folder).as_posix()}:{n}"
+        for f, n in files
+        if f.is_relative_to(package_folder)
+    ]
+    return f"{type(error).__name__} at {places[-1]}: {shorten_error(error)}"
+
+
+def _fix_privacy_noise(overrides: str) -> str:
+    """Return overrides with which two private runs have the same noise, and so can be compared."""
+    is_private = re.search(r"\bprivacy=(?!none\b)", overrides)
+    return f"{overrides} ++privacy.seed=0" if is_private else overrides
+
+
+def _run_in_process(overrides: str) -> _FinalResults:
+    """Run a job in this process, and return its final models and metrics."""
+    # Steps are recorded, and captured where the device can, as in every long run.
+    recorded = "" if "runtime=loop" in overrides else "runtime.program=recorded"
+    job = build(compose(f"{recorded} {_fix_privacy_noise(overrides)}").cfg)
+    with use_cudnn_determinism(job.deterministic):
+        if isinstance(sim := job.simulation, Simulation):
+            result = build_run_result(sim, run_to_completion(sim, initial_progress(sim)))
+        else:
+            result = run_to_result(sim, [], None, None, False)
+    return _FinalResults([result.params, result.client_params], result.history[-1], result.executor)
+
+
+def _run_on_flower(overrides: str) -> _FinalResults:
+    """Run a job on Flower's engine; raise RuntimeError if a node trains on another device."""
+    composed = compose(f"{_fix_privacy_noise(overrides)} runtime.inner.program=recorded")
+    job = build(composed.cfg)
+    folder = Path(mkdtemp(dir="."))
+    assert job.engine is not None
+    history = job.engine.run_job(job, folder, build_run_metadata(composed), None)
+    start = job.strategy_simulation.start.cpu()
+    nodes = read_json(folder / SUMMARY)["node_devices"]
+    if not all(name.startswith(job.strategy_simulation.start.device.type) for name in nodes):
+        raise RuntimeError(f"the nodes trained on {', '.join(nodes)}")
+    params = job.strategy_simulation.objective.spec.flat(load_file(folder / MODEL), start)
+    return _FinalResults([params], history[-1], "on Flower's engine")
+
+
+@contextmanager
+def _collect_compiler_warnings() -> Iterator[list[logging.LogRecord]]:
+    """Yield a list that collects the logged warnings about failures to compile local steps.
+
+    Warnings are enabled inside the context, even if the caller has disabled logging.
+    """
+    handler = BufferingHandler(capacity=100)
+    previous_level = logging.root.manager.disable
+    handler.setLevel(logging.WARNING)
+    backends.log.logger.addHandler(handler)
+    logging.disable(min(previous_level, logging.INFO))
+    try:
+        yield handler.buffer
+    finally:
+        logging.disable(previous_level)
+        backends.log.logger.removeHandler(handler)
+
+
+def _pair_results(
+    actual: _FinalResults, expected: _FinalResults, dtype: str
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield (actual, expected) pairs of the models and the metrics of two runs.
+
+    In float32, losses are the only metrics compared, since rounding may flip a predicted class.
+    """
+    # Flower's nodes keep the clients' models.
+    yield from ((a.cpu(), b) for a, b in zip(actual.models, expected.models, strict=False))
+    for name, value in expected.row.items():
+        if name != "wall_seconds" and value is not None and (dtype == "float64" or "loss" in name):
+            both = torch.tensor([actual.row[name], value], dtype=torch.float64)
+            yield both[0], both[1]
+
+
+def _compute_relative_error(actual: Tensor, expected: Tensor) -> float:
+    """Return max |actual - expected| / max(1, max |expected|); infinity if there is a NaN."""
+    max_error = (
+        torch.where(actual == expected, 0, actual - expected).abs().nan_to_num(inf, inf).max()
+    )
+    return float(max_error) / max(1.0, float(expected.nan_to_num(0, 0, 0).abs().max()))

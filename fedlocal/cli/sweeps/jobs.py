@@ -31,8 +31,7 @@ from fedlocal.jobs.stored_settings import (
 )
 from fedlocal.runs.record.record import join_differences
 from fedlocal.settings.compose import read_composed_config
-from fedlocal.settings.key_roles import MATCHED_JOBS
-from fedlocal.settings.known_keys import read_top_level_names
+from fedlocal.settings.known_keys import MATCHED_JOBS, read_top_level_names
 from fedlocal.settings.merging import locate_option_files
 from fedlocal.settings.overrides import drop_transient_overrides, list_overrides, override_key
 from fedlocal.settings.unused_settings import (

@@ -17,12 +17,11 @@ from hydra.core.override_parser.types import ChoiceSweep, IntervalSweep, Overrid
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.cli.failures import COMMAND_WARNINGS
-from fedlocal.cli.libraries import import_libraries_and_freeze_gc
+from fedlocal.cli.hydra_job import import_libraries_and_freeze_gc
 from fedlocal.cli.sweeps.sweep import Overrides, Sweep
 from fedlocal.settings.composer import compose_run, read_notes
-from fedlocal.settings.errors import COMPOSITION_ERRORS, ConfigError, instantiate_group
-from fedlocal.settings.key_roles import TUNE_KEYS
-from fedlocal.settings.known_keys import is_builtin_target, read_top_level_names
+from fedlocal.settings.errors import COMPOSITION_ERRORS, ConfigError
+from fedlocal.settings.known_keys import TUNE_KEYS, is_builtin_target, read_top_level_names
 from fedlocal.settings.option_files import shares_hold_out
 from fedlocal.settings.overrides import (
     flatten_unresolved,
@@ -35,7 +34,7 @@ from fedlocal.settings.per_strategy import (
     parse_strategy_setting,
     select_own_overrides,
 )
-from fedlocal.settings.target_lookup import locate_target
+from fedlocal.settings.targets import instantiate_group, locate_target
 from fedlocal.utils.files.run_layout import STORED_CONF
 from fedlocal.utils.run_warnings import LOG_CATEGORY, silence_warnings
 from fedlocal.utils.spelling import to_stored_spelling

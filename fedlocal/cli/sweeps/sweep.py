@@ -35,7 +35,7 @@ from fedlocal.settings.overrides import (
 from fedlocal.settings.search import is_search
 from fedlocal.utils.files.folder_lock import is_folder_locked, lock_folder
 from fedlocal.utils.files.run_layout import METRICS_CSV, ORIGIN, STALE, STORED_CONF, SUMMARY
-from fedlocal.utils.files.writing import uses_differential_privacy
+from fedlocal.utils.flat_config import uses_differential_privacy
 from fedlocal.utils.run_warnings import print_warning
 
 # Requeues are limited: a job may never reach its first checkpoint.

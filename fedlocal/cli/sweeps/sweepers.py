@@ -8,20 +8,31 @@ from hydra.core.config_loader import ConfigLoader
 from hydra.core.plugins import Plugins
 from hydra.plugins.launcher import Launcher
 from hydra.types import HydraContext
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig, ListConfig, OmegaConf
 
-from fedlocal.cli.sweeps.jobs import assign_job_folders, launch_plan, strip_numeric_value
+from fedlocal.cli.sweeps.jobs import (
+    assign_job_folders,
+    has_numbered_folders,
+    launch_plan,
+    strip_numeric_value,
+)
 from fedlocal.cli.sweeps.keys import MAX_GRID_POINTS, MAX_JOBS, check_sweep_size, list_jobs
 from fedlocal.cli.sweeps.sweep import Overrides, Sweep
-from fedlocal.cli.sweeps.tuning_jobs import read_tuned_keys
 from fedlocal.jobs.stored_settings import StoredRun
 from fedlocal.settings.errors import COMPOSITION_ERRORS, ConfigError, format_error_line
-from fedlocal.settings.overrides import list_overrides
+from fedlocal.settings.known_keys import TUNE_KEYS
+from fedlocal.settings.overrides import is_under_any_key, list_overrides
+from fedlocal.settings.per_strategy import get_setting_key
 from fedlocal.settings.search import GRID_SAMPLER, GRID_SWEEPER, is_search
+from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.files.run_layout import TUNING
 from fedlocal.utils.outputs import show_lines
+from fedlocal.utils.spelling import to_stored_spelling
 
 # Maximum number of runs that a message lists.
 MAX_LISTED_RUNS = 5
+# Keys in which repetitions differ. Choosing among them would choose luck.
+_REPEAT_KEYS = ("seed", "dataset.fold", "dataset.held_out")
 
 
 def run_sweep(sweep: Sweep, task: Callable[[DictConfig], Any]) -> None:
@@ -122,3 +133,39 @@ def _check_jobs(sweep: Sweep, jobs: Sequence[Overrides], shared: Sequence[str]) 
                 " sweep would ignore; give one command for each such option, with the same"
                 " hydra.sweep.dir"
             )
+
+
+def read_tuned_keys(sweep: Sweep) -> list[str]:
+    """Return the keys of `tune=`; [] for a plain sweep.
+
+    Raises:
+        ConfigError: The keys cannot be tuned, or the folder holds a sweep that tunes others.
+    """
+    overrides = sweep.parse_overrides()
+    swept = [get_setting_key(str(one.input_line)) for one in overrides if one.is_sweep_override()]
+    if any(key in swept for key in TUNE_KEYS):
+        raise ConfigError(
+            "tune and tune_seeds cannot be swept; for several keys, write tune=[lr,H]"
+        )
+    stated = sweep.cfg.get("tune")
+    listed = stated if isinstance(stated, ListConfig) else [stated] * bool(stated)
+    if not (keys := [*dict.fromkeys(to_stored_spelling(str(key)) for key in listed)]):
+        if (sweep.folder / TUNING).exists():
+            raise ConfigError(
+                f"{sweep.folder} holds a tuned sweep, whose reports show only chosen values; give"
+                " its tune= again, or another hydra.sweep.dir"
+            )
+        return []
+    for key in keys:
+        if key in _REPEAT_KEYS or key.endswith(".seed"):
+            raise ConfigError(f"tune={key} would choose the luckiest repetition; tune a setting")
+        if not any(is_under_any_key(one, [key]) for one in swept):
+            raise ConfigError(
+                f"tune={key} needs values to choose from, and {key} is not swept"
+                f"{did_you_mean(key, swept)}; list them, as in lr=0.03,0.1,0.3 tune=lr"
+            )
+    if type(count := sweep.cfg.tune_seeds) is not int or count < 1:
+        raise ConfigError(f"tune_seeds must be a number of seeds >= 1, got {count}")
+    if not has_numbered_folders(sweep):
+        raise ConfigError("tune= numbers the folders of its jobs; leave hydra.sweep.subdir out")
+    return keys

@@ -1,16 +1,18 @@
 """Run a sweep with `tune=`: the tuning jobs, the choice in each cell, and the final jobs."""
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from hydra.plugins.launcher import Launcher
+from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.cli.failures import print_notice, read_failed_jobs
 from fedlocal.cli.sweeps.jobs import assign_job_folders, launch_plan
+from fedlocal.cli.sweeps.keys import is_personalized
 from fedlocal.cli.sweeps.sweep import Overrides, Sweep
-from fedlocal.cli.sweeps.tuning_jobs import Candidate, GridCell, list_cells
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.jobs.stored_settings import select_fixed_overrides
-from fedlocal.report.analysis.series import list_logged_metrics
+from fedlocal.report.analysis.metrics import list_logged_metrics
 from fedlocal.report.analysis.tuning import compare_candidates
 from fedlocal.report.choices import (
     Choice,
@@ -22,16 +24,27 @@ from fedlocal.report.choices import (
 )
 from fedlocal.report.runs import read_run
 from fedlocal.report.selection.groups import Group
+from fedlocal.report.settings import format_setting_value
 from fedlocal.rounds.goal import COST_FIELDS
 from fedlocal.settings.errors import ConfigError
-from fedlocal.settings.key_roles import MATCHED_JOBS
-from fedlocal.settings.overrides import format_override_value, override_key
+from fedlocal.settings.known_keys import BASELINES, LENGTH_KEYS, MATCHED_JOBS, SCHEDULE_KEYS
+from fedlocal.settings.overrides import (
+    format_override_value,
+    is_under_any_key,
+    override_key,
+    parse_override,
+    select_value,
+)
+from fedlocal.settings.per_strategy import get_setting_key
 from fedlocal.utils.files.run_layout import ORIGIN, SUMMARY
 from fedlocal.utils.outputs import show_lines
 from fedlocal.utils.text import format_count
 
 # The number of each job's folder, by the job's overrides.
 _Folders = Mapping[tuple[str, ...], int]
+
+FIRST_TUNING_SEED = 1_000_000
+LOCAL_ONLY = BASELINES[1]
 
 
 def run_tuned_sweep(
@@ -154,3 +167,123 @@ def _merge_cells(earlier: Sequence[TunedCell], present: Sequence[TunedCell]) -> 
         elif successor.choice.best.values == cell.choice.best.values:
             successor.final_runs[:] = sorted({*successor.final_runs, *cell.final_runs})
     return [*kept, *present]
+
+
+class Candidate(NamedTuple):
+    """One combination of the tuned values in a cell.
+
+    Attributes:
+        values: The value of each tuned key.
+        final_jobs: Its jobs with the stated seeds.
+        tuning_jobs: Its jobs with the tuning seeds; none if it is the cell's only candidate.
+    """
+
+    values: dict[str, str]
+    final_jobs: list[Overrides]
+    tuning_jobs: list[Overrides]
+
+
+class GridCell(NamedTuple):
+    """The jobs of a grid that differ only in the tuned keys and the seed.
+
+    Attributes:
+        overrides: The overrides that they share.
+        candidates: Its candidates, in the order of the grid.
+        metric: The validation metric that decides; None for the accuracy, or else the loss.
+        target: Its `goal.target`, if it has one and several candidates.
+    """
+
+    overrides: list[str]
+    candidates: list[Candidate]
+    metric: str | None
+    target: float | None
+
+
+def list_cells(sweep: Sweep, jobs: Sequence[Overrides], keys: Sequence[str]) -> list[GridCell]:
+    """Return the cells of a grid's jobs.
+
+    Raises:
+        ConfigError: A cell cannot be tuned.
+    """
+    seeds = [f"seed={FIRST_TUNING_SEED + index}" for index in range(sweep.cfg.tune_seeds)]
+    if stated := sorted({one for job in jobs for one in job} & {*seeds}):
+        raise ConfigError(f"{stated[0]} is a tuning seed; the final runs need fresh ones")
+    grid = dict[tuple[str, ...], dict[tuple[str, ...], list[Overrides]]]()
+    for job in jobs:
+        tuned = tuple(one for one in job if is_under_any_key(get_setting_key(one), keys))
+        # The length of a baseline follows from the seed of its job.
+        derived = (*LENGTH_KEYS, *SCHEDULE_KEYS) * (MATCHED_JOBS in map(override_key, job))
+        shared = _drop_keys(job, ["seed", *keys, *derived])
+        grid.setdefault((*shared,), {}).setdefault(tuned, []).append(job)
+    cells = list[GridCell]()
+    for shared, finals in grid.items():
+        candidates = [Candidate(_read_values(tuned), own, []) for tuned, own in finals.items()]
+        # A job that cannot be composed reports its error.
+        cfg = sweep.compose_job(candidates[0].final_jobs[0]) if len(finals) > 1 else None
+        changes, metric = _replace_test_scores(cfg) if cfg else ([], None)
+        for candidate in candidates * (len(finals) > 1):
+            kept = _drop_keys(candidate.final_jobs[0], ["seed", *map(override_key, changes)])
+            candidate.tuning_jobs.extend([*kept, seed, *changes] for seed in seeds)
+        target = select_value(cfg, "goal.target") if cfg else None
+        cells.append(GridCell([*shared], candidates, metric, target))
+    return cells
+
+
+def _replace_test_scores(cfg: DictConfig) -> tuple[list[str], str | None]:
+    """Return the overrides that make a job a tuning job, and the metric that it states.
+
+    Raises:
+        ConfigError: The job cannot be tuned.
+    """
+    strategy = cfg.hydra.runtime.choices.strategy
+    if select_value(cfg, "privacy.epsilon") and select_value(cfg, "privacy.seed") is None:
+        raise ConfigError(
+            "tune= would spend the privacy budget again in every tuning run; tune on other"
+            " people's examples, or in a simulation with privacy.seed"
+        )
+    if strategy != LOCAL_ONLY and is_personalized(cfg):
+        raise ConfigError(
+            f"tune= chooses on validation data, but the personalized models of strategy={strategy}"
+            " are scored only on the clients' test examples; give it one value with"
+            f" +per_strategy.{strategy}.KEY=VALUE"
+        )
+    changes = {"++dataset.validation_only": "true"}
+    # The models of this baseline validate on examples that their clients hold out.
+    is_local = strategy == LOCAL_ONLY
+    if is_local or select_value(cfg, "evaluate.clients"):
+        changes |= {"evaluate.clients": str(is_local).lower(), "evaluate.fine_tune_steps": "0"}
+    goal: Any = OmegaConf.to_container(cfg.goal)
+    stated = None if "${goal_metric:" in str(goal["metric"]) else select_value(cfg, "goal.metric")
+    has_target = goal["target"] is not None and stated not in COST_FIELDS
+    if has_target and goal["patience"] is None:
+        stated = stated or "test_accuracy"
+    selectors = {
+        "checkpoint.best": select_value(cfg, "checkpoint.best"),
+        "goal.metric": None if stated in COST_FIELDS else stated,
+    }
+    metrics = {key: _to_validation_metric(key, one) for key, one in selectors.items() if one}
+    if is_local:
+        metrics = {key: f"client_{one.partition('_')[2]}_mean" for key, one in metrics.items()}
+    changes |= metrics | ({"goal.stop": "true"} if has_target else {})
+    metric = metrics.get("goal.metric") or metrics.get("checkpoint.best")
+    return [f"{key}={value}" for key, value in changes.items()], metric
+
+
+def _to_validation_metric(key: str, metric: str) -> str:
+    part, _, name = metric.partition("_")
+    if part not in ("test", "validation"):
+        raise ConfigError(
+            f"tune= chooses on validation data, and {key}={metric} has no validation form; give a"
+            " metric that begins with test_ or validation_"
+        )
+    return f"validation_{name}"
+
+
+def _drop_keys(job: Overrides, keys: Sequence[str]) -> list[str]:
+    return [one for one in job if not is_under_any_key(get_setting_key(one), keys)]
+
+
+def _read_values(overrides: Overrides) -> dict[str, str]:
+    """Return the values of some overrides, as a report prints them."""
+    values = {get_setting_key(one): parse_override(one).value() for one in overrides}
+    return {key: format_setting_value(value) for key, value in values.items()}

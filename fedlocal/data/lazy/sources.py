@@ -12,9 +12,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
-from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
-from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.inputs import CollatedInputs, StreamedInputs
 from fedlocal.data.lazy.structures import move_and_cast_batch
 from fedlocal.data.pixels import Scale
 from fedlocal.utils.arrays import IntArray

@@ -17,8 +17,8 @@ import numpy as np
 import torch
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.download import require_file
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
+from fedlocal.data.files import require_file
+from fedlocal.data.metadata import Vocabulary
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.utils.files.reading import check_unpacked_size, read_text, wrap_memory_errors

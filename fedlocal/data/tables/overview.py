@@ -15,7 +15,7 @@ from fedlocal.data.tables.columns import (
     encode_categories,
     uppercase_text_column,
 )
-from fedlocal.data.tables.target import Target
+from fedlocal.data.tables.fitting import Target
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.text import escape_csv_cell
 

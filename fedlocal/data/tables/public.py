@@ -18,13 +18,15 @@ from typing import Any, Literal
 from unicodedata import normalize
 
 from fedlocal.data.tables.columns import format_name_list
-from fedlocal.data.tables.fitting import Category, ColumnRule, Number, Range
+from fedlocal.data.tables.fitting import Category, ColumnRule, Number, Range, Target
 from fedlocal.data.tables.missing import Notation
-from fedlocal.data.tables.preparation import Preparation, parse_table_preprocessing
+from fedlocal.data.tables.preparation import (
+    Preparation,
+    find_schema_warnings,
+    parse_table_preprocessing,
+)
 from fedlocal.data.tables.rows import TableRows
-from fedlocal.data.tables.schema_check import find_schema_warnings
 from fedlocal.data.tables.sheets import add_location_to_cell_errors
-from fedlocal.data.tables.target import Target
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.files.reading import read_text, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal.data.files import SPLIT_BY_NAME, SPLIT_NAMES
 from fedlocal.data.loaders.names import check_distinct_names
-from fedlocal.data.split_names import SPLIT_BY_NAME, SPLIT_NAMES
 from fedlocal.data.tables.columns import (
     Frame,
     column_to_strings,
@@ -20,6 +20,7 @@ from fedlocal.data.tables.columns import (
     resolve_column_selectors,
 )
 from fedlocal.data.tables.files.frames import Sheet
+from fedlocal.data.tables.fitting import find_target_name
 from fedlocal.data.tables.identifiers import (
     Grouping,
     find_grouping,
@@ -39,7 +40,6 @@ from fedlocal.data.tables.sheets import (
     map_files_to_clients,
     resolve_column_units,
 )
-from fedlocal.data.tables.target import find_target_name
 from fedlocal.data.tables.units import describe_mixed_units, list_client_column_warnings
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger

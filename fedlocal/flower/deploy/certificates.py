@@ -11,7 +11,7 @@ from re import fullmatch
 from typing import NamedTuple
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import ssh
@@ -79,38 +79,10 @@ def issue_server_certificate(
     return Credentials(unsigned.sign(authority.key, hashes.SHA256()), key)
 
 
-def generate_node_key_pair() -> tuple[bytes, bytes]:
-    """Return a new private key and its public key, in the OpenSSH format that Flower reads."""
-    key = ec.generate_private_key(ec.SECP384R1())
-    private = key.private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.OpenSSH,
-        serialization.NoEncryption(),
-    )
-    return private, derive_public_key(private)
-
-
 def ssh_to_pem(public_key: bytes) -> bytes:
     """Convert a public key from OpenSSH format to PEM, in which a SuperLink stores it."""
     key = ssh.load_ssh_public_key(public_key)
     return key.public_bytes(_PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
-
-
-def derive_public_key(private_key: bytes) -> bytes:
-    """Return the OpenSSH public key that belongs to a node's private key.
-
-    Raises:
-        ValueError: Not an OpenSSH private key on a NIST curve, or one with a pass phrase.
-    """
-    try:
-        key = serialization.load_ssh_private_key(private_key, password=None)
-    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise ValueError(f"not an OpenSSH private key without pass phrase ({error})") from error
-    if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise ValueError("not a key on a NIST elliptic curve; ssh-keygen -t ecdsa makes one")
-    return key.public_key().public_bytes(
-        serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
-    )
 
 
 def certificate_to_pem(credentials: Credentials) -> bytes:

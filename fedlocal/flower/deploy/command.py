@@ -9,11 +9,10 @@ from dataclasses import replace
 from pathlib import Path
 from time import monotonic
 
-from fedlocal.flower.deploy import checks, folders, membership_commands
+from fedlocal.flower.deploy import checks, folders, membership
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.allow.rules import NO_RULES, load_site_allowlist
 from fedlocal.flower.deploy.arguments import parse_arguments
-from fedlocal.flower.deploy.constraints import format_pip_constraints
 from fedlocal.flower.deploy.demo import run_demo
 from fedlocal.flower.deploy.describe import run_describe
 from fedlocal.flower.deploy.doctor import diagnose_folder
@@ -27,6 +26,7 @@ from fedlocal.flower.deploy.machine_settings import (
 from fedlocal.flower.deploy.processes import Program, supervise
 from fedlocal.flower.deploy.submissions import load_submissions
 from fedlocal.flower.host.isolation import find_free_port
+from fedlocal.flower.host.software import format_pip_constraints
 from fedlocal.utils.files.folder_lock import lock_folder
 from fedlocal.utils.machine.systems import is_windows
 from fedlocal.utils.outputs import escape_unencodable_output
@@ -52,10 +52,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "init": _init_deployment,
         "freeze": _print_pip_constraints,
         "renew": _renew_certificate,
-        "request": membership_commands.run_join_request_command,
-        "admit": membership_commands.run_admit_command,
-        "revoke": membership_commands.run_revoke_command,
-        "pin": membership_commands.run_pin_roster_command,
+        "request": membership.run_join_request_command,
+        "admit": membership.run_admit_command,
+        "revoke": membership.run_revoke_command,
+        "pin": membership.run_pin_roster_command,
         "hash": _print_app_hash,
         "superlink": _run_superlink,
         "supernode": _run_supernode,

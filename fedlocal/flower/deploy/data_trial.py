@@ -4,17 +4,19 @@ from functools import partial
 from traceback import print_exception
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.inputs import CollatedInputs
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
-from fedlocal.data.loaders.nodes.local_schema import list_input_column_names
-from fedlocal.data.loaders.nodes.node_dataset import has_float_x_and_scalar_y
+from fedlocal.data.loaders.nodes.node_dataset import (
+    has_float_x_and_scalar_y,
+    list_input_column_names,
+)
 from fedlocal.data.loaders.nodes.site_function import (
     TABLE_REQUIRED_MESSAGE,
     format_input_statistics,
     load_from_function,
     parse_function_path,
 )
-from fedlocal.data.loaders.vision.image_cache import UnequalSizes
+from fedlocal.data.loaders.vision.image_files import UnequalSizes
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.flower.host.event_log import describe_error
 

@@ -16,9 +16,9 @@ from time import sleep, strftime
 import psutil
 
 from fedlocal.flower.deploy import folders, processes
-from fedlocal.flower.deploy.constraints import CONSTRAINTS
 from fedlocal.flower.deploy.submissions import SUBMITTED
 from fedlocal.flower.host.isolation import find_free_port
+from fedlocal.flower.host.software import CONSTRAINTS
 from fedlocal.utils.files.folder_lock import is_folder_locked
 from fedlocal.utils.text import escape_control_characters
 

@@ -4,10 +4,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedlocal.flower.deploy import checks, folders, network_checks
+from fedlocal.flower.deploy import checks, folders
+from fedlocal.flower.deploy import checks as network_checks
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.allow.rules import NO_RULES, SiteAllowlist, load_site_allowlist
-from fedlocal.flower.deploy.constraints import CONSTRAINTS, check_versions
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     SUPERLINK_SETTINGS,
@@ -15,13 +15,13 @@ from fedlocal.flower.deploy.machine_settings import (
     load_node_settings,
     load_port,
 )
-from fedlocal.flower.deploy.node_status import (
+from fedlocal.flower.deploy.status import (
     RunningServiceInfo,
     find_superlink,
     find_supernode,
     format_restart_advice,
 )
-from fedlocal.flower.deploy.proxy import get_software_versions
+from fedlocal.flower.host.software import CONSTRAINTS, check_versions, get_software_versions
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.protocol.roster import ROSTER, load_roster
 from fedlocal.utils.machine.systems import is_windows
@@ -218,7 +218,7 @@ def _describe_spent_budget(limits: Limits) -> str:
     unusable.
     """
     from fedlocal.flower.limits.budget import describe_spent_privacy_budget
-    from fedlocal.rounds.privacy.accounting import check_accountant_installed
+    from fedlocal.rounds.privacy_accounting import check_accountant_installed
 
     if is_windows():
         raise ValueError("a node needs Linux; on Windows run it in WSL 2")

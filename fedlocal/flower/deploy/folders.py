@@ -18,8 +18,6 @@ import tomli_w
 
 from fedlocal.flower.deploy import certificates
 from fedlocal.flower.deploy.allow.rules import format_default_rules
-from fedlocal.flower.deploy.certificates import generate_node_key_pair
-from fedlocal.flower.deploy.constraints import CONSTRAINTS, format_pip_constraints
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     SUPERLINK_SETTINGS,
@@ -28,7 +26,14 @@ from fedlocal.flower.deploy.machine_settings import (
     format_address,
     require_file,
 )
-from fedlocal.flower.protocol.roster import NODE_KEY, ROSTER, check_site_names, load_roster
+from fedlocal.flower.host.software import CONSTRAINTS, format_pip_constraints
+from fedlocal.flower.protocol.roster import (
+    NODE_KEY,
+    ROSTER,
+    check_site_names,
+    generate_node_key_pair,
+    load_roster,
+)
 from fedlocal.utils.files.reading import read_toml
 from fedlocal.utils.files.writing import write_atomically
 

@@ -15,8 +15,7 @@ import tomli_w
 
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.control_api import ControlApi, FlowerRun
-from fedlocal.flower.deploy.membership import read_revoked_keys
-from fedlocal.flower.deploy.run_sites import list_run_sites
+from fedlocal.flower.deploy.membership import list_run_sites, read_revoked_keys
 from fedlocal.flower.deploy.status import read_latest_metrics
 from fedlocal.flower.deploy.submissions import (
     SUBMITTED,

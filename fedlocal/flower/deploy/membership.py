@@ -8,11 +8,14 @@ At a site                       In the SuperLink's folder
 """
 
 import json
+from argparse import Namespace
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from fedlocal.flower.deploy import certificates, folders
-from fedlocal.flower.deploy.certificates import generate_node_key_pair
+from fedlocal.flower.deploy.certificates import ssh_to_pem
+from fedlocal.flower.deploy.folders import list_site_names
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     REQUEST,
@@ -21,22 +24,29 @@ from fedlocal.flower.deploy.machine_settings import (
     require_file,
     split_address,
 )
-from fedlocal.flower.deploy.submissions import load_submissions
+from fedlocal.flower.deploy.status import read_latest_metrics
+from fedlocal.flower.deploy.submissions import SUBMITTED, Submission, load_submissions
+from fedlocal.flower.host.software import CONSTRAINTS
 from fedlocal.flower.protocol.roster import (
+    MIN_MASKED_SITES,
     NODE_KEY,
     ROSTER,
     Roster,
     check_site_names,
     compute_fingerprint,
     format_public_key,
+    generate_node_key_pair,
     load_private_key,
     load_roster,
     parse_public_key,
     save_roster,
 )
+from fedlocal.flower.protocol.sites import Site, format_site_names, load_sites
 from fedlocal.migrations import FORMAT, read_stored
-from fedlocal.utils.files.reading import read_text, wrap_parse_errors
+from fedlocal.utils.files.folder_lock import is_folder_locked
+from fedlocal.utils.files.reading import FileRefused, read_text, wrap_parse_errors
 from fedlocal.utils.files.writing import write_atomically
+from fedlocal.utils.text import escape_control_characters
 
 REVOKED = "revoked"
 ROSTERS = "rosters"
@@ -222,3 +232,210 @@ def _replace_sites(superlink_folder: Path, keys: Mapping[str, str]) -> Roster:
     save_roster(roster, superlink_folder / ROSTERS / f"{roster.fingerprint}.json")
     save_roster(roster, superlink_folder / ROSTER)
     return roster
+
+
+def run_join_request_command(options: Namespace) -> int:
+    """Run `fedlocal-deploy request`: create a site's folder, key and request to join."""
+    folder: Path = options.folder
+    name = options.name or folder.resolve().name
+    key = create_site_with_join_request(folder, name)
+    print(f"site {name} has the key {compute_fingerprint(key)}")
+    print(
+        escape_control_characters(
+            f"send {folder / REQUEST} to the coordinator; the private key stays here"
+        )
+    )
+    return 0
+
+
+def run_admit_command(options: Namespace) -> int:
+    """Run `fedlocal-deploy admit`: add sites to the deployment, and print the new list of sites."""
+    roster = admit_sites(options.superlink, options.requests)
+    return _print_and_apply_roster(options.superlink, roster)
+
+
+def run_revoke_command(options: Namespace) -> int:
+    """Run `fedlocal-deploy revoke`: remove sites from the deployment, and list the others."""
+    roster = revoke_sites(options.superlink, options.names)
+    print(f"revoked: {', '.join(options.names)}")
+    return _print_and_apply_roster(options.superlink, roster)
+
+
+def run_pin_roster_command(options: Namespace) -> int:
+    """Run `fedlocal-deploy pin`: store a roster file in a site's folder as its trusted roster.
+
+    The roster lists the names and public keys of a deployment's sites. Without a file argument, the
+    command prints the roster that the site has stored. The result is the exit code, 0.
+    """
+    if options.roster is None:
+        _print_roster_fingerprints(load_roster(options.folder / ROSTER))
+        return 0
+    previous = None
+    # Pinning also replaces a damaged roster.
+    with suppress(OSError, ValueError):
+        previous = load_roster(options.folder / ROSTER)
+    roster = install_trusted_roster(options.folder, options.roster)
+    _print_roster_fingerprints(roster)
+    if previous is not None:
+        for change, one, other in (("added", roster, previous), ("removed", previous, roster)):
+            if names := [name for name, key in one.keys.items() if other.keys.get(name) != key]:
+                print(f"keys {change} since the last pinned roster: {', '.join(names)}")
+    print("compare the fingerprint with every other site on this roster, by phone")
+    return 0
+
+
+def _print_and_apply_roster(superlink_folder: Path, roster: Roster) -> int:
+    """Print the deployment's new list of sites, and apply it to the SuperLink if that is running.
+
+    The output also tells the operator which files to send to the sites, and how unfinished runs are
+    affected. The result is the command's exit code, 0.
+    """
+    _print_roster_fingerprints(roster)
+    print(
+        escape_control_characters(
+            f"send {superlink_folder / ROSTER} to every site, for `fedlocal-deploy pin`"
+        )
+    )
+    if (superlink_folder / CONSTRAINTS).exists():
+        print(
+            escape_control_characters(
+                f"each site also copies {superlink_folder / CONSTRAINTS} into its folder"
+            )
+        )
+    if is_folder_locked(superlink_folder / SUBMITTED):
+        from fedlocal.flower.deploy.control_api import ControlApi
+
+        admitted = [ssh_to_pem(key.encode()) for key in roster.keys.values()]
+        try:
+            ControlApi(superlink_folder).update_nodes(admitted, read_revoked_keys(superlink_folder))
+        except ConnectionError as error:
+            raise ConnectionError(f"{error}; restart it, so that it applies the roster") from error
+    else:
+        print(
+            escape_control_characters(
+                f"no SuperLink is running with {superlink_folder}; it applies the roster at its"
+                " start"
+            )
+        )
+    _print_roster_advice_for_runs(superlink_folder)
+    return 0
+
+
+def _print_roster_advice_for_runs(superlink_folder: Path) -> None:
+    """Print how a change of the sites affects each unfinished run with secure aggregation."""
+    for submission in load_submissions(superlink_folder):
+        if submission.state == "finished":
+            continue
+        try:
+            if advice := describe_roster_needed_to_resume(superlink_folder, submission):
+                print(escape_control_characters(advice))
+        except SiteRevoked as error:
+            print(escape_control_characters(str(error)))
+
+
+def _print_roster_fingerprints(roster: Roster) -> None:
+    """Print the fingerprints of each site's key and of the whole list, for sites to compare."""
+    for name, key in roster.keys.items():
+        print(f"site {name} has the key {compute_fingerprint(key)}")
+    print(f"fingerprint of the roster: {roster.fingerprint}")
+    if len(roster.keys) < MIN_MASKED_SITES:
+        print(f"secure aggregation needs at least {MIN_MASKED_SITES} sites")
+
+
+class SiteRevoked(ValueError):
+    """A run with secure aggregation cannot continue, because a site was revoked."""
+
+
+def list_original_sites(superlink_folder: Path, run_folder: Path) -> list[str]:
+    """Return the names of the sites with which the run in `run_folder` began, in partition order.
+
+    If the run has not begun, or its list of sites is missing or damaged, return the current sites
+    from the SuperLink's folder.
+    """
+    has_begun = read_latest_metrics(run_folder) or (run_folder / "checkpoint").exists()
+    # The run itself reports a damaged file.
+    with suppress(FileRefused):
+        if has_begun and (sites := load_sites(run_folder)):
+            return [site.name for site in sites]
+    return list_site_names(superlink_folder)
+
+
+def list_run_sites(superlink_folder: Path, submission: Submission) -> list[str]:
+    """Return the names of the sites with which to start or resume a submitted run.
+
+    A run keeps the sites that it began with. A run with secure aggregation drops those whose keys
+    have since been revoked or replaced.
+    """
+    names = list_original_sites(superlink_folder, Path(submission.folder))
+    if not _has_secure_aggregation(submission) or not (superlink_folder / ROSTER).exists():
+        return names
+    return _list_sites_with_current_keys(superlink_folder, names)
+
+
+def describe_roster_needed_to_resume(superlink_folder: Path, submission: Submission) -> str:
+    """Return a message that says which roster file the sites need to resume a submitted run.
+
+    The roster lists the names and public keys of a deployment's sites. A run with secure
+    aggregation needs a roster of exactly its own sites, even after sites were added or revoked. The
+    nodes enforce this; the message only informs the operator in advance.
+
+    Returns:
+        The message; "" without secure aggregation, if the sites are unchanged, or if there is no
+        roster file to recommend.
+
+    Raises:
+        SiteRevoked: The run cannot continue with any roster.
+    """
+    names = list_original_sites(superlink_folder, Path(submission.folder))
+    if not _has_secure_aggregation(submission) or names == list_site_names(superlink_folder):
+        return ""
+    run = f"the secure run {submission.folder}"
+    remaining = list_run_sites(superlink_folder, submission)
+    revoked = [Site(x) for x in names if x not in remaining]
+    file = _find_roster(superlink_folder, remaining)
+    if revoked and (len(remaining) < MIN_MASKED_SITES or file is None):
+        raise SiteRevoked(
+            f"{run} cannot continue after the revocation of {format_site_names(revoked)}: it"
+            f" needs a roster of just its other sites, at least {MIN_MASKED_SITES}. A new run needs"
+            " another seed, or its first sum would reveal the update of a revoked site"
+        )
+    if revoked and remaining == list_site_names(superlink_folder):
+        file = superlink_folder / ROSTER
+    pinned = f"{format_site_names(map(Site, remaining))} have pinned {file}"
+    if revoked:
+        return f"{run} can resume without {format_site_names(revoked)}, provided that {pinned}"
+    return "" if file is None else f"{run} continues only while {pinned}"
+
+
+def _has_secure_aggregation(submission: Submission) -> bool:
+    """Return whether a submitted run's overrides set `runtime.secure_aggregation=true`."""
+    settings = dict(one.lstrip("+").split("=", 1) for one in submission.overrides if "=" in one)
+    return settings.get("runtime.secure_aggregation", "").lower() == "true"
+
+
+def _list_sites_with_current_keys(superlink_folder: Path, names: list[str]) -> list[str]:
+    """Return those of a run's sites whose keys have been neither revoked nor replaced."""
+    current = load_roster(superlink_folder / ROSTER).keys
+    rosters = [keys for _, keys in _read_rosters(superlink_folder) if [*keys] == names]
+    candidates = ([name for name in names if current.get(name) == keys[name]] for keys in rosters)
+    return max(candidates, key=len, default=names)
+
+
+def _find_roster(superlink_folder: Path, names: list[str]) -> Path | None:
+    """Find an archived list of sites (roster) that has exactly these names, in this order.
+
+    Return its file in the SuperLink's folder, or None if there is no such roster whose keys are all
+    still current.
+    """
+    for file, keys in _read_rosters(superlink_folder):
+        if [*keys] == names and keys.items() <= load_roster(superlink_folder / ROSTER).keys.items():
+            return file
+    return None
+
+
+def _read_rosters(superlink_folder: Path) -> list[tuple[Path, Mapping[str, str]]]:
+    """Return (file, public keys by site name) for each past or present list of admitted sites."""
+    return [
+        (file, load_roster(file).keys)
+        for file in sorted(superlink_folder.glob(f"{ROSTERS}/*.json"))
+    ]

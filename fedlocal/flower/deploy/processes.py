@@ -17,7 +17,8 @@ from typing import IO
 
 import psutil
 
-MARKER_VARIABLE = "FEDLOCAL_DEPLOYMENT"
+from fedlocal.flower.host.isolation import MARKER_VARIABLE
+
 # Id of the process that started a program, for programs that end with it (`watchdog.py`).
 PARENT_PID_VARIABLE = "FEDLOCAL_PARENT"
 _FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT)

@@ -12,20 +12,33 @@ Flower counts a killed node as connected for up to a minute. Meanwhile it refuse
 with the same error as an unknown key, and a refused node exits. An admitted node is therefore told
 to retry until its old connection has expired for some seconds. If it came back sooner, a run might
 not notice its absence, and would keep waiting for the reply of the killed node.
+
+A proxy in front of flower-superlink that exposes only the calls that SuperNodes need.
+
+Flower serves three interfaces on one port, and only that of the SuperNodes authenticates its
+callers. A caller that reaches the other two can add nodes and start runs, and so run code on every
+machine. So Flower listens on loopback only, and the proxy, a separate server, forwards the
+permitted calls to Flower. Without the proxy no other machine can connect. At /about the proxy also
+reports this machine's software versions and time, which `fedlocal-deploy doctor` compares.
+
+This file is run by its path, because importing the package would load torch into the server.
 """
 
 import argparse
 import asyncio
+import json
 import os
+import re
 import socket
 import ssl
 import sys
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, MutableMapping
 from contextlib import suppress
 from functools import partial
+from ipaddress import ip_address
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -35,8 +48,8 @@ import uvicorn
 
 from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.folders import list_public_key_files
-from fedlocal.flower.deploy.proxy import restrict_remote_api_access
 from fedlocal.flower.host.message_memory import start_garbage_collector_thread
+from fedlocal.flower.host.software import ABOUT_PATH, get_software_versions
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Scope]]
@@ -80,6 +93,14 @@ _DROPPED_HEADERS = (
 _WAIT_SECONDS = 65.0
 # A node retries within 20 s, so a refusal after this time concerns a new start.
 _FORGET_SECONDS = _WAIT_SECONDS + 30.0
+
+# Matches the raw path: no %, dot or extra slash, which the upstream server might reinterpret.
+NODE_API_PATH = re.compile(rb"/v1/fleet/[a-z-]+")
+# Flower's command line displays this text.
+_REFUSAL = {
+    "detail": "Only the SuperLink's own machine may do this. Run it there, or connect through"
+    " ssh -L (docs/deploy/deployment.md)."
+}
 
 
 def main() -> None:
@@ -332,6 +353,50 @@ class ReconnectionTracker:
                 if (key := ssh_to_pem(file.read_bytes())) in request:
                     return key
         return None
+
+
+def restrict_remote_api_access(app: App, allow_remote_control: bool) -> App:
+    """Wrap an ASGI app so that other machines can call only the API that SuperNodes need.
+
+    Loopback connections may call everything, and so may all machines if `allow_remote_control` is
+    set. The wrapper itself answers /about with this machine's software versions and time.
+    """
+
+    async def gated(scope: Scope, receive: Receive, send: Send) -> None:
+        path = scope.get("path", "")
+        if scope["type"] == "http" and path == ABOUT_PATH:
+            about = {"software": get_software_versions(), "time": time.time()}
+            await _send_json(send, 200, about)
+        elif scope["type"] == "lifespan" or allow_remote_control or _is_local_connection(scope):
+            await app(scope, receive, send)
+        elif scope["type"] == "http" and NODE_API_PATH.fullmatch(scope["raw_path"]):
+            await app(scope, receive, send)
+        elif scope["type"] == "http":
+            await _send_json(send, 403, _REFUSAL)
+        else:
+            await send({"type": "websocket.close", "code": 1008})
+
+    return gated
+
+
+def _is_local_connection(scope: Scope) -> bool:
+    """Return whether the connection came from this machine over loopback."""
+    client = scope.get("client")
+    server = scope.get("server")
+    if not client or not server or client[0] != server[0]:
+        return False
+    # A port forwarder may give its callers the server's own address, but not loopback's.
+    return ip_address(client[0]).is_loopback
+
+
+async def _send_json(send: Send, status: int, content: Mapping[str, object]) -> None:
+    body = json.dumps(content).encode()
+    headers = [
+        (b"content-type", b"application/json"),
+        (b"content-length", str(len(body)).encode()),
+    ]
+    await send({"type": "http.response.start", "status": status, "headers": headers})
+    await send({"type": "http.response.body", "body": body})
 
 
 if __name__ == "__main__":

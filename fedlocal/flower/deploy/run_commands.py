@@ -12,11 +12,12 @@ from time import monotonic, sleep, strftime
 
 from fedlocal.flower.deploy.control_api import ControlApi
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, load_port
-from fedlocal.flower.deploy.node_status import format_node_status, read_node_status
-from fedlocal.flower.deploy.run_sites import describe_roster_needed_to_resume
+from fedlocal.flower.deploy.membership import describe_roster_needed_to_resume
 from fedlocal.flower.deploy.status import (
+    format_node_status,
     format_superlink_status,
     read_latest_metrics,
+    read_node_status,
     read_superlink_status,
 )
 from fedlocal.flower.deploy.submissions import (

@@ -12,9 +12,8 @@ from fedlocal.flower.engine.engine import Engine, PlacedEngine, choose_num_ray_a
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.objective.checks.dry_run import TRIAL_SEED
 from fedlocal.objective.gradients import Batch
-from fedlocal.rounds.cohorts.runner import estimate_round_bytes
-from fedlocal.rounds.simulation import Simulation
-from fedlocal.runtime.group_size import GPU_SHARE
+from fedlocal.rounds.simulation import Simulation, estimate_round_bytes
+from fedlocal.runtime.groups import GPU_SHARE
 from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.machine.device import (
     MEMORY_SHARE_VARIABLE,

@@ -34,12 +34,12 @@ from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.interfaces import Runtime
 from fedlocal.rounds.metrics import Row
 from fedlocal.runs.checkpoints.private_resume import count_rounds_in_metrics
-from fedlocal.runs.results.summary import NODE_DEVICES_PATTERN, describe_devices
+from fedlocal.runs.results.run_result import NODE_DEVICES_PATTERN, describe_devices
 from fedlocal.runs.warnings_file import append_warnings, read_warnings
 from fedlocal.runtime import Vmapped
 from fedlocal.settings.compose import is_inside_hydra_job
 from fedlocal.settings.errors import ConfigError
-from fedlocal.slots.stability_notes import DRIFT_RATE_PREFIX
+from fedlocal.slots.link_checks import DRIFT_RATE_PREFIX
 from fedlocal.tracking.tracker_group import ROUND
 from fedlocal.utils.checks import RankError, check_integer
 from fedlocal.utils.files.folder_lock import is_folder_locked

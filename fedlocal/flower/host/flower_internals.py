@@ -4,19 +4,22 @@ Everything else in this folder uses `flwr.app`, `flwr.clientapp`, `flwr.serverap
 commands.
 """
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from threading import RLock
 from typing import TYPE_CHECKING
 
-from fedlocal.flower.host.wire_numbers import SUPERLINK_NODE_ID
-
 if TYPE_CHECKING:
     from flwr.app import Message
+
 
 # Flower has one identity per process, so a run in another thread waits for its turn.
 _IDENTITY_LOCK = RLock()
 _IDENTITY_FIELDS = ("run_id", "task_id", "node_id")
+
+# Sender of instructions, and receiver of replies.
+SUPERLINK_NODE_ID = 1
 
 
 @contextmanager
@@ -58,3 +61,25 @@ def set_message_id(message: Message, message_id: str) -> Message:
     """Set the message's id; returns the message."""
     message.metadata.__dict__["_message_id"] = message_id
     return message
+
+
+class ErrorCode:
+    """Flower's numeric codes for why a message failed, as found in `message.error.code`."""
+
+    UNKNOWN = 0
+    LOAD_CLIENT_APP_EXCEPTION = 1
+    CLIENT_APP_RAISED_EXCEPTION = 2
+    NODE_UNAVAILABLE = 5
+
+
+@contextmanager
+def skip_patch_if_target_is_gone(purpose: str) -> Iterator[None]:
+    """Print a notice and continue if a block that imports and applies a patch misses a name.
+
+    The patch must look up all its targets before it replaces the first one.
+    """
+    try:
+        yield
+    except (ImportError, AttributeError) as error:
+        notice = f"this version of Flower runs without fedlocal's patch for {purpose}: {error}"
+        print(notice, file=sys.stderr, flush=True)

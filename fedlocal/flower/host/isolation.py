@@ -16,6 +16,8 @@ NO_TELEMETRY_ENV = {
 # Ray itself needs it first in `sys.path`, which Flower puts before PYTHONPATH.
 RAY_START = str(Path(__file__).resolve().with_name("ray_start"))
 
+MARKER_VARIABLE = "FEDLOCAL_DEPLOYMENT"
+
 
 def create_flower_home() -> Path:
     """Create an empty folder with a short path, for Flower's state and Ray's sockets."""

@@ -8,14 +8,14 @@ would take the sum past the budget. This is valid even if each request depends o
 
 import json
 import os
-from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import contextmanager
-from math import fsum, inf
+from math import fsum
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from fedlocal.flower.limits.settings import Limits
+from fedlocal.flower.protocol.handshake import RENYI_ORDERS, RemainingBudget, compute_step_rdp_cost
 from fedlocal.flower.protocol.refusals import BudgetSpent, Declined
 from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.files.checksums import digest_json
@@ -25,37 +25,9 @@ from fedlocal.utils.files.writing import OWNER_ONLY_MODE, write_atomically
 BUDGET_FILE = "budget.json"
 # Holds the number of charged requests, which shows that the record is missing or an older copy.
 COUNTER_FILE = ".budget-requests"
-# dp-accounting computes whole orders by a finite sum, and others by a series.
-RENYI_ORDERS = range(2, 1025)
-_MAX_STEPS = 10**12
-_NOISE_HUNDREDTHS = range(4, 100_000)
 _RESTORE_ADVICE = "restore its latest copy; a new record would forget what the site has released"
 
 BudgetRecord = dict[str, Any]
-
-
-class RemainingBudget(NamedTuple):
-    """The unspent part of a site's privacy budget, in Rényi differential privacy.
-
-    Attributes:
-        order: The Rényi order at which the site accounts.
-        divergence: The Rényi divergence that the budget still allows.
-    """
-
-    order: int
-    divergence: float
-
-    def count_steps(self, noise: float, rate: float) -> int:
-        """Return how many more DP-SGD steps fit, at this noise multiplier and sampling rate."""
-        cost = compute_step_rdp_cost(self.order, noise, rate)
-        return int(min(max(self.divergence, 0) / cost, _MAX_STEPS))
-
-    def find_min_noise(self, sampling_rate: float, steps: int) -> float:
-        """Return the smallest noise multiplier (to 0.01) at which the steps fit; inf if none."""
-        index = bisect_left(
-            _NOISE_HUNDREDTHS, steps, key=lambda n: self.count_steps(n / 100, sampling_rate)
-        )
-        return _NOISE_HUNDREDTHS[index] / 100 if index < len(_NOISE_HUNDREDTHS) else inf
 
 
 def charge_privacy_budget(
@@ -138,19 +110,6 @@ def choose_renyi_order(epsilon: float, delta: float) -> int:
     accountant = rdp.RdpAccountant([*RENYI_ORDERS])
     accountant.compose(GaussianDpEvent(get_sigma_gaussian(epsilon, delta)))
     return int(accountant.get_epsilon_and_optimal_order(delta)[1])
-
-
-def compute_step_rdp_cost(order: int, noise_multiplier: float, sampling_rate: float) -> float:
-    """Return the Rényi DP cost of one DP-SGD step with Poisson sampling, at this Rényi order.
-
-    If rounding errors give a cost that is not positive, the result is infinity, so that no step is
-    ever free.
-    """
-    from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, rdp
-
-    accountant = rdp.RdpAccountant([order])
-    accountant.compose(PoissonSampledDpEvent(sampling_rate, GaussianDpEvent(noise_multiplier)))
-    return float(accountant.rdp[0]) if accountant.rdp[0] > 0 else inf
 
 
 def _compute_epsilon(record: BudgetRecord, limits: Limits, extra_divergence: float = 0.0) -> float:

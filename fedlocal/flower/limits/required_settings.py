@@ -13,7 +13,7 @@ from fedlocal.data.tables.public import PublicKnowledge, read_public_column_meta
 from fedlocal.flower.limits.settings import REQUIREMENT, Limits
 from fedlocal.flower.protocol.refusals import Declined, log_and_redact_error
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_scoring_settings
-from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.objective.scoring.decision import Scoring
 from fedlocal.rounds.cohorts.cohort import count_distinct_loss_examples
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation

@@ -11,8 +11,7 @@ from omegaconf import DictConfig, open_dict
 
 from fedlocal.builders.data import build_dataset_conversion_flags
 from fedlocal.builders.job import Job
-from fedlocal.builders.run import build
-from fedlocal.builders.run_definition import build_scoring
+from fedlocal.builders.run import build, build_scoring
 from fedlocal.data.clients.clients import Clients
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.data.dataset import Dataset
@@ -34,6 +33,7 @@ from fedlocal.flower.limits.required_settings import (
     check_setting_value_allowed,
 )
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
+from fedlocal.flower.node.data import SiteSplit, build_job_with_stored_split, locate_split_file
 from fedlocal.flower.node.method_node import MethodNode
 from fedlocal.flower.node.node import Node
 from fedlocal.flower.node.private_site import (
@@ -43,11 +43,6 @@ from fedlocal.flower.node.private_site import (
     read_private_table,
 )
 from fedlocal.flower.node.request import NodeRequest
-from fedlocal.flower.node.site_split import (
-    SiteSplit,
-    build_job_with_stored_split,
-    locate_split_file,
-)
 from fedlocal.flower.protocol.handshake import is_new_site
 from fedlocal.flower.protocol.records import decode_run_spec, list_partition_clients
 from fedlocal.flower.protocol.refusals import (
@@ -59,8 +54,8 @@ from fedlocal.flower.protocol.refusals import (
 from fedlocal.flower.protocol.run_comparison import digest_run_setup, encode_inferred_scoring
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.objective.checks.batch_checks import list_running_statistic_names
-from fedlocal.rounds.privacy.key import has_secret_key
-from fedlocal.rounds.privacy.sites import SiteAccount
+from fedlocal.rounds.privacy.example import SiteAccount
+from fedlocal.rounds.privacy.randomness import has_secret_key
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
 from fedlocal.settings.compose import compose

@@ -18,13 +18,14 @@ from fedlocal.flower.host.event_log import (
     append_event,
     capture_warnings_in_site_log,
 )
+from fedlocal.flower.host.software import digest_code
 from fedlocal.flower.limits.required_settings import (
     check_min_rows_per_train_loss,
     check_round_plan_allowed,
 )
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node.build import get_or_build_node, get_reseeded_node
-from fedlocal.flower.node.data import DataHistory, get_or_create_file_tracker
+from fedlocal.flower.node.data import DataHistory, SiteSplit, get_or_create_file_tracker
 from fedlocal.flower.node.masked_replies import (
     begin_masked_round,
     check_secure_aggregation_weights,
@@ -34,7 +35,7 @@ from fedlocal.flower.node.masked_replies import (
 )
 from fedlocal.flower.node.method_node import MethodNode
 from fedlocal.flower.node.models import save_final_models
-from fedlocal.flower.node.node import LostError, Node, StaleError
+from fedlocal.flower.node.node import LostError, Node, Responder, Response, SiteTask, StaleError
 from fedlocal.flower.node.private_site import (
     apply_requested_noise_increase,
     charge_steps_to_privacy_budget,
@@ -42,8 +43,6 @@ from fedlocal.flower.node.private_site import (
     get_site_dp_mechanism,
 )
 from fedlocal.flower.node.request import NodeRequest, OwnSite
-from fedlocal.flower.node.responder import Responder, Response, SiteTask
-from fedlocal.flower.node.site_split import SiteSplit
 from fedlocal.flower.node.store import (
     MODEL,
     DamagedState,
@@ -51,12 +50,6 @@ from fedlocal.flower.node.store import (
     RecordStore,
     load_records,
     open_file_store,
-)
-from fedlocal.flower.protocol.closing import CLOSING
-from fedlocal.flower.protocol.code_digest import digest_code
-from fedlocal.flower.protocol.eager_steps import (
-    adopt_server_trace_status,
-    flag_eager_fallback_in_reply,
 )
 from fedlocal.flower.protocol.handshake import (
     CODE_MISMATCH_WARNING,
@@ -70,7 +63,10 @@ from fedlocal.flower.protocol.handshake import (
     read_run_token,
 )
 from fedlocal.flower.protocol.records import (
+    CLOSING,
+    EAGER,
     TrainRequest,
+    add_eager_fallback_flag,
     decode_run_spec,
     decode_train_request,
     encode_reply,
@@ -101,7 +97,7 @@ from fedlocal.migrations.deployment import read_earlier_node_states
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
-from fedlocal.rounds.privacy.key import has_node_noise
+from fedlocal.rounds.privacy.randomness import has_node_noise
 from fedlocal.rounds.run_state import Upload
 from fedlocal.rounds.simulation import Simulation, find_lr_schedule_round
 from fedlocal.settings.errors import describe_user_code_error
@@ -484,3 +480,24 @@ def _encode_vector_reply(node: Node, train_request: TrainRequest, vectors: Tenso
             for client, vector in zip(plan.members, vectors, strict=True)
         ]
     )
+
+
+def flag_eager_fallback_in_reply(node: Node, request: RecordDict, reply: RecordDict) -> None:
+    """Flag in a node's reply that the node has fallen back from traced to eager training steps.
+
+    The flag is omitted if the `request` already has it. It is also omitted with differential
+    privacy or secure aggregation, where it could reveal something about the site's data.
+    """
+    is_private = node.sim.account is not None or node.sim.objective.private is not None
+    if not (EAGER in request or node.is_masked or is_private):
+        add_eager_fallback_flag(reply, node.sim.tracing)
+
+
+def adopt_server_trace_status(node: Node, request: RecordDict, round_number: int) -> None:
+    """Update a node's tracing status at the start of a round, from the server's request.
+
+    Traced steps replay a recorded graph of the training step; eager steps run the Python code. If
+    the request says that tracing has stopped in the run, this node switches to eager steps too.
+    """
+    server_reason = "a node has stopped tracing" if EAGER in request else ""
+    node.sim.tracing.begin_round(round_number, round_number == node.sim.rounds, server_reason)

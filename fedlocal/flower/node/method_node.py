@@ -14,32 +14,33 @@ from fedlocal.data.lazy.examples import is_data_loading_error
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.flower.limits.required_settings import check_round_plan_allowed
 from fedlocal.flower.node.models import write_models
-from fedlocal.flower.node.node import LostError
-from fedlocal.flower.node.responder import Responder, Response, SiteTask
+from fedlocal.flower.node.node import LostError, Responder, Response, SiteTask
 from fedlocal.flower.node.store import NodeStore
+from fedlocal.flower.protocol.method_payloads import (
+    EMPTY_PAYLOAD,
+    decode_payload,
+    encode_payload,
+    encode_scores_by_eval_set,
+    encode_update,
+)
 from fedlocal.flower.protocol.records import (
     CLIENT,
-    EMPTY_PAYLOAD,
     NO_ROUND,
     StateKey,
     TrainRequest,
-    decode_payload,
-    encode_payload,
     encode_reply,
-    encode_scores_by_eval_set,
-    encode_update,
     read_batch_positions,
 )
 from fedlocal.flower.protocol.refusals import HookFailed, log_and_redact_error
 from fedlocal.methods.clients import ClientRunner
-from fedlocal.methods.errors import MethodError
 from fedlocal.methods.optimizers import RoundSteps
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.rounds.metrics import LOCAL_LOSS
-from fedlocal.runs.results.method_result import list_trainable_param_names
+from fedlocal.runs.results.model_files import list_trainable_param_names
 from fedlocal.settings.errors import describe_user_code_error
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.checks import MethodError
 
 
 @dataclass(frozen=True, eq=False)

@@ -10,18 +10,20 @@ from torch import Tensor, nn
 
 from fedlocal.flower.node.node import Node
 from fedlocal.flower.node.store import NodeStore
-from fedlocal.flower.protocol.closing import CLOSING, GLOBAL_MODEL, decode_global_model
-from fedlocal.flower.protocol.records import TrainRequest
+from fedlocal.flower.protocol.records import (
+    CLOSING,
+    GLOBAL_MODEL,
+    TrainRequest,
+    decode_global_model,
+)
 from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.runs.results.client_models import compute_personalized_models, load_model_params
-from fedlocal.runs.results.model_privacy import UNPROTECTED, get_dp_guarantee
+from fedlocal.runs.results.model_files import SiteModelInfo, read_site_model_info, write_site_model
 from fedlocal.runs.results.pretrained import compute_merged_lora_deltas
+from fedlocal.runs.results.result_files import ScoringRecord
 from fedlocal.runs.results.run_result import copy_initial_model
-from fedlocal.runs.results.site_folder import SiteModelInfo, read_site_model_info, write_site_model
-from fedlocal.runs.scoring_record import (
-    ScoringRecord,
-)
+from fedlocal.runs.results.tensor_files import UNPROTECTED, get_dp_guarantee
+from fedlocal.runs.results.trained_models import compute_personalized_models, load_model_params
 from fedlocal.settings.compose import build_run_metadata, compose
 from fedlocal.utils.files.run_layout import IMAGE_FORMAT, PREPARATION, SCORING
 from fedlocal.utils.text import escape_control_characters

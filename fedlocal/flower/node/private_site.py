@@ -35,9 +35,9 @@ from fedlocal.flower.protocol.records import TrainRequest
 from fedlocal.flower.protocol.refusals import Declined
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.objective.steps.private_gradients import SiteGradients, StepAllowance
-from fedlocal.rounds.privacy.accounting import MAX_NOISE, MIN_NOISE
-from fedlocal.rounds.privacy.example import check_per_example_gradients
-from fedlocal.rounds.privacy.sites import SiteAccount
+from fedlocal.rounds.privacy.checks import check_per_example_gradients
+from fedlocal.rounds.privacy.example import SiteAccount
+from fedlocal.rounds.privacy_accounting import MAX_NOISE, MIN_NOISE
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime.loop import Loop
 

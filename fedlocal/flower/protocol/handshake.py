@@ -7,6 +7,7 @@ The causes of `fedlocal.data.loaders.nodes.row_sides.UnknownSides` are further s
 
 import json
 import operator
+from bisect import bisect_left
 from collections.abc import Mapping
 from math import inf
 from typing import Any, NamedTuple
@@ -14,13 +15,12 @@ from typing import Any, NamedTuple
 from flwr.app import ConfigRecord, ConfigRecordValues, RecordDict
 
 from fedlocal.data.tables.machines.agreement import parse_data_format_json
-from fedlocal.flower.limits.budget import RENYI_ORDERS, RemainingBudget
-from fedlocal.flower.protocol.code_digest import digest_code
+from fedlocal.flower.host.software import digest_code
 from fedlocal.flower.protocol.records import RunSpec, encode_run_spec, parse_run_token
 from fedlocal.flower.protocol.refusals import RUN_MISMATCH, decode_refusal
 from fedlocal.flower.protocol.sites import UNKNOWN_DEVICE
 from fedlocal.flower.protocol.transport import Machine
-from fedlocal.rounds.privacy.sites import SiteNoise
+from fedlocal.rounds.privacy.example import SiteNoise
 from fedlocal.utils.source_code import __version__
 from fedlocal.utils.text import escape_control_characters
 
@@ -52,6 +52,10 @@ TOO_FEW = "too few rows"
 
 # Name of the record, in messages and on the node.
 DATA = "data"
+# dp-accounting computes whole orders by a finite sum, and others by a series.
+RENYI_ORDERS = range(2, 1025)
+_MAX_STEPS = 10**12
+_NOISE_HUNDREDTHS = range(4, 100_000)
 
 
 class HandshakeReply(NamedTuple):
@@ -318,3 +322,40 @@ def describe_data_change(rows_before: int, rows_after: int) -> str:
     if rows_after == rows_before:
         return f"it still has {rows_after} rows, but their content or order differs"
     return f"it had {rows_before} rows, and now has {rows_after}"
+
+
+class RemainingBudget(NamedTuple):
+    """The unspent part of a site's privacy budget, in Rényi differential privacy.
+
+    Attributes:
+        order: The Rényi order at which the site accounts.
+        divergence: The Rényi divergence that the budget still allows.
+    """
+
+    order: int
+    divergence: float
+
+    def count_steps(self, noise: float, rate: float) -> int:
+        """Return how many more DP-SGD steps fit, at this noise multiplier and sampling rate."""
+        cost = compute_step_rdp_cost(self.order, noise, rate)
+        return int(min(max(self.divergence, 0) / cost, _MAX_STEPS))
+
+    def find_min_noise(self, sampling_rate: float, steps: int) -> float:
+        """Return the smallest noise multiplier (to 0.01) at which the steps fit; inf if none."""
+        index = bisect_left(
+            _NOISE_HUNDREDTHS, steps, key=lambda n: self.count_steps(n / 100, sampling_rate)
+        )
+        return _NOISE_HUNDREDTHS[index] / 100 if index < len(_NOISE_HUNDREDTHS) else inf
+
+
+def compute_step_rdp_cost(order: int, noise_multiplier: float, sampling_rate: float) -> float:
+    """Return the Rényi DP cost of one DP-SGD step with Poisson sampling, at this Rényi order.
+
+    If rounding errors give a cost that is not positive, the result is infinity, so that no step is
+    ever free.
+    """
+    from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, rdp
+
+    accountant = rdp.RdpAccountant([order])
+    accountant.compose(PoissonSampledDpEvent(sampling_rate, GaussianDpEvent(noise_multiplier)))
+    return float(accountant.rdp[0]) if accountant.rdp[0] > 0 else inf

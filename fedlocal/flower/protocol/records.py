@@ -3,39 +3,39 @@
 Serialize a `fedlocal.Method`'s messages, updates and scores for Flower, without pickle.
 
 A payload has a checksum, the length of a header in JSON, that header, and tensors as safetensors.
+
+Share a fallback from traced to eager training steps between the nodes and the server.
+
+The server stores this in its checkpoint and summary. Only a flag with the first affected round
+travels, since the text of an error may quote a site's data. In a private or masked run even the
+flag stays at the node.
 """
 
 import json
 import operator
 import re
-import struct
-import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
-from safetensors import SafetensorError
-from safetensors.torch import load, save
 from torch import Tensor
 
 from fedlocal.data.clients.sequences import BatchOrder
 from fedlocal.flower.protocol.plain_records import PAYLOADS, STYPE, bytes_to_array
-from fedlocal.methods.evaluation import convert_scores_to_floats
-from fedlocal.methods.logs import (
-    SCHEDULED_STEPS,
-    TAKEN_BATCHES,
-    convert_metric_to_float,
-    to_column_name,
-)
-from fedlocal.methods.packing import Packed, copy_tensor, unpack_view
-from fedlocal.methods.simulation import SetScores, Update
+from fedlocal.objective.gradients import LocalParts
+from fedlocal.rounds.client.monitors import TraceStatus, describe_faulty_trace_rounds
 from fedlocal.rounds.evaluations.scoring import ClientScore
+from fedlocal.rounds.messages.formats import MessageFormat
+from fedlocal.rounds.messages.packing import Header, build_dense_layout, count_message_bytes, pack
+from fedlocal.rounds.messages.payload import unpack_checked_message
 from fedlocal.rounds.run_state import RoundPlan
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.tensor_files import Guarantee
 from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.trees import Tree
 
 VERSION = 2
 BROADCAST = "broadcast"
@@ -46,23 +46,18 @@ CHANGED_IN_TRANSIT = "it was changed on its way"
 # Largest number of bytes of one client's scores.
 MAX_SCORE_BYTES = 1 << 20
 
-_UINT32 = struct.Struct("<I")
-# Exceptions that reading a malformed payload may raise.
-_DECODE_ERRORS = (
-    SafetensorError, struct.error, AttributeError, IndexError, KeyError, OverflowError,
-    RuntimeError, TypeError,
-)  # fmt: skip
-_EVALUATION_SETS = ("train", "test", "validation", "attack", "client")
-# No client takes more steps in a round; the clock needs memory for each.
-_MAX_STEPS = 10**8
-EMPTY_PAYLOAD = Packed("null", ())
-
 # Round of the initial state of a client.
 NO_ROUND = -1
 # The kinds of states: a client's, and the node's copy of a global model.
 CLIENT = "client"
 # The kind, the id of the client or the index of the model, and the round that produced the state.
 StateKey = tuple[str, int, int]
+
+# Records that make a request the closing message.
+CLOSING = "closing"
+GLOBAL_MODEL = "global-model"
+
+EAGER = "eager"
 
 
 class RunSpec(NamedTuple):
@@ -336,145 +331,6 @@ def read_array_bytes(array: Array, size: int, min_size: int | None = None) -> by
     return array.data
 
 
-def encode_payload(packed: Packed, **about: Any) -> bytes:
-    """Serialize a message of a `fedlocal.Method` as a checksum, a JSON header and safetensors.
-
-    Args:
-        packed: The message, split into its JSON structure and its tensors.
-        **about: Further entries for the JSON header, such as the client and the round.
-    """
-    header = json.dumps(about | {"structure": packed.structure}).encode()
-    tensors = save(
-        dict(_encode_tensor(index, tensor) for index, tensor in enumerate(packed.tensors))
-    )
-    body = b"".join([_UINT32.pack(len(header)), header, tensors])
-    return _UINT32.pack(zlib.crc32(body)) + body
-
-
-def decode_payload(data: bytes) -> tuple[Packed, dict[str, Any]]:
-    """Verify the checksum of a serialized `fedlocal.Method` message, and deserialize it.
-
-    Returns:
-        The message as its JSON structure and CPU tensors, and the further entries of its header,
-        such as the client and the round.
-
-    Raises:
-        ValueError: The payload is damaged.
-    """
-    try:
-        if _UINT32.unpack_from(data)[0] != zlib.crc32(memoryview(data)[_UINT32.size :]):
-            raise ValueError("the message's checksum is wrong: it was damaged in transit")
-        start = 2 * _UINT32.size
-        end = start + _UINT32.unpack_from(data, _UINT32.size)[0]
-        metadata = json.loads(data[start:end])
-        tensors = load(data[end:])
-        ordered = tuple(_decode_tensor(index, tensors) for index in range(len(tensors)))
-        return Packed(metadata.pop("structure"), ordered), metadata
-    except _DECODE_ERRORS as error:
-        raise ValueError(f"the message cannot be read: {error!r}") from error
-
-
-def encode_update(update: Update, round_number: int) -> bytes:
-    """Serialize a client's training result for the server: its reply, step count and metrics.
-
-    The client id and round are included for validation. The client's persistent state stays on the
-    node; only a flag says whether there is one.
-    """
-    metadata = {"steps": update.steps, "logs": update.logs, "has_state": update.stored is not None}
-    return encode_payload(update.reply, client=update.client, round=round_number, **metadata)
-
-
-def decode_update(
-    data: bytes, client: int, round_number: int, frozen_tensors: Mapping[str, Tensor]
-) -> Update:
-    """Deserialize and validate a client's training result on the server.
-
-    Args:
-        data: The bytes that the node has sent.
-        client: The id of the client whose result is expected.
-        round_number: The round whose result is expected.
-        frozen_tensors: Frozen model tensors that both sides have, and that are sent by name only.
-
-    Returns:
-        The update. Its field `stored` is only a flag for whether the node keeps a client state.
-
-    Raises:
-        ValueError: The payload is damaged, or belongs to another client or round.
-    """
-    reply, metadata = decode_payload(data)
-    try:
-        if (metadata["client"], metadata["round"]) != (client, round_number):
-            raise ValueError("the reply belongs to another client or round")
-        if not (isinstance(steps := metadata["steps"], int) and 0 <= steps <= _MAX_STEPS):
-            raise ValueError("the reply has an invalid number of steps")
-        unpack_view(reply, frozen_tensors)
-        logs = {
-            to_column_name(k): convert_metric_to_float(k, v) for k, v in metadata["logs"].items()
-        }
-        if not 1 <= logs.get(SCHEDULED_STEPS, 1) <= _MAX_STEPS:
-            raise ValueError("the reply has an invalid number of steps")
-        if not 0 <= logs.get(TAKEN_BATCHES, 0) <= _MAX_STEPS:
-            raise ValueError("the reply has an invalid number of batches")
-        return Update(client, reply, steps, logs, bool(metadata["has_state"]))
-    except _DECODE_ERRORS as error:
-        raise ValueError(f"the reply cannot be read: {error!r}") from error
-
-
-def encode_scores_by_eval_set(scores: SetScores) -> bytes:
-    """Serialize one client's scores on each evaluation set."""
-    return encode_payload(EMPTY_PAYLOAD, **scores)
-
-
-def decode_scores_by_eval_set(data: bytes) -> SetScores:
-    """Deserialize one client's scores by evaluation set; raise ValueError if they are damaged."""
-    _, sets = decode_payload(data)
-    try:
-        return {name: _parse_client_score(*sets[name]) for name in _EVALUATION_SETS if name in sets}
-    except _DECODE_ERRORS as error:
-        raise ValueError(f"the scores cannot be read: {error!r}") from error
-
-
-def _encode_tensor(position: int, tensor: Tensor) -> tuple[str, Tensor]:
-    """Return the safetensors key and a CPU copy of the tensor at this position in a message.
-
-    A complex tensor is stored as pairs of reals under a key with the suffix "j", because
-    safetensors has no complex128.
-    """
-    copy = copy_tensor(tensor, torch.device("cpu"))
-    if copy.is_complex():
-        return f"{position}j", torch.view_as_real(copy)
-    return str(position), copy
-
-
-def _decode_tensor(position: int, tensors: Mapping[str, Tensor]) -> Tensor:
-    """Look up a message's tensor number `position` among its loaded safetensors.
-
-    A complex tensor, which is stored as pairs of reals, is converted back.
-    """
-    pairs = tensors.get(f"{position}j")
-    return tensors[str(position)] if pairs is None else torch.view_as_complex(pairs)
-
-
-def _parse_client_score(metric_values: Any, metric_states: Any) -> ClientScore:
-    """Validate a client's evaluation result from parsed JSON, and return it as a ClientScore.
-
-    Args:
-        metric_values: The value of each metric, by name.
-        metric_states: Each metric's accumulators, such as counts, which the server sums over
-            clients.
-    """
-    for name, state in metric_states.items():
-        if name == "accuracy":
-            metric_states[name] = {
-                key: convert_metric_to_float(key, state[key]) for key in ("right", "counted")
-            }
-        else:
-            for value in state.values():
-                # This raises an error unless the value is an array of numbers.
-                torch.tensor(value)
-    return ClientScore(convert_scores_to_floats(metric_values), metric_states)
-
-
 class Delivery(NamedTuple):
     """The round plan and the serialized global models that the server sends to one node.
 
@@ -518,3 +374,84 @@ def map_clients_to_partitions(num_clients: int, num_partitions: int) -> IntArray
     """
     sizes = [*map(len, np.array_split(np.arange(num_clients), num_partitions))]
     return np.repeat(np.arange(num_partitions), sizes)
+
+
+def encode_run_end_notice(
+    run_name: str, is_finished: bool, guarantee: Guarantee | None = None
+) -> RecordDict:
+    """Encode the records that tell a site that the run has ended, so that it saves the model.
+
+    Args:
+        run_name: Name of the run, for the folder at the sites.
+        is_finished: False if the run was stopped.
+        guarantee: Epsilon and delta of a private run.
+    """
+    privacy = {} if guarantee is None else guarantee._asdict()
+    return RecordDict(
+        {CLOSING: ConfigRecord({"name": run_name, "finished": is_finished, **privacy})}
+    )
+
+
+def encode_global_model(
+    sim: Simulation, params: Tensor, buffers: Tree, round_index: int
+) -> RecordDict:
+    """Encode the final global model for the server's last message, so that the sites can save it.
+
+    Args:
+        sim: The run.
+        params: The flat parameters, [P].
+        buffers: The module's buffers averaged over the clients, such as BatchNorm statistics.
+        round_index: The round of the message, which the receiver verifies.
+    """
+    layout = _build_final_model_wire_format(sim).layout
+    data = pack(Header(0, round_index), (params, buffers), layout, params.dtype)
+    return RecordDict({GLOBAL_MODEL: ArrayRecord({GLOBAL_MODEL: bytes_to_array(data)})})
+
+
+def _build_final_model_wire_format(sim: Simulation) -> MessageFormat:
+    """Return the uncompressed wire format for the final global model's parameters and buffers."""
+    sample = sim.start, sim.averaged_buffers
+    layout = build_dense_layout(sample)
+    size = count_message_bytes(layout, sim.start.dtype)
+    return MessageFormat(sample, layout, size, size)
+
+
+def decode_global_model(
+    sim: Simulation, content: RecordDict, round_index: int
+) -> tuple[Tensor, LocalParts]:
+    """Decode the final global model from the server's last message, which must be for this round.
+
+    Returns:
+        The flat parameters, [P], and a `LocalParts` that holds only the module's buffers.
+    """
+    array = content.array_records[GLOBAL_MODEL][GLOBAL_MODEL]
+    data = read_array_bytes(array, len(array.data))
+    _, (params, buffers) = unpack_checked_message(
+        _build_final_model_wire_format(sim), data, 0, round_index, sim.start
+    )
+    return params, LocalParts((), buffers)
+
+
+def add_eager_fallback_flag(content: RecordDict, status: TraceStatus) -> None:
+    """Add a flag to a message if its sender has fallen back from traced to eager training steps.
+
+    Traced steps replay a recorded graph of the training step; eager steps run the Python code. The
+    flag holds the first round that a faulty trace may have affected, or 0.
+    """
+    if status.reason:
+        content[EAGER] = ConfigRecord(
+            {"affected": status.affected_rounds[0] if status.affected_rounds else 0}
+        )
+
+
+def adopt_node_eager_fallback(status: TraceStatus, reply: RecordDict, site: str) -> None:
+    """Turn tracing off in the server's `status` if a site's reply says that tracing failed there.
+
+    Traced steps replay a recorded graph of the training step; eager steps run the Python code.
+    """
+    if (record := reply.config_records.get(EAGER)) is not None:
+        first = record.get("affected")
+        number = status.round_number
+        affected = range(first, number + 1) if isinstance(first, int) and first > 0 else range(0)
+        reason = f"tracing failed in round {number} at site {site} (see its log)"
+        status.stop(reason + describe_faulty_trace_rounds(affected), affected)

@@ -134,3 +134,31 @@ def load_roster(path: Path) -> Roster:
         check_site_names([site["name"] for site in content["sites"]])
         keys = {site["name"]: site["key"] for site in content["sites"]}
         return Roster(keys, str(content["superlink"]), str(content["authority"]))
+
+
+def generate_node_key_pair() -> tuple[bytes, bytes]:
+    """Return a new private key and its public key, in the OpenSSH format that Flower reads."""
+    key = ec.generate_private_key(ec.SECP384R1())
+    private = key.private_bytes(
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.OpenSSH,
+        serialization.NoEncryption(),
+    )
+    return private, derive_public_key(private)
+
+
+def derive_public_key(private_key: bytes) -> bytes:
+    """Return the OpenSSH public key that belongs to a node's private key.
+
+    Raises:
+        ValueError: Not an OpenSSH private key on a NIST curve, or one with a pass phrase.
+    """
+    try:
+        key = serialization.load_ssh_private_key(private_key, password=None)
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise ValueError(f"not an OpenSSH private key without pass phrase ({error})") from error
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise ValueError("not a key on a NIST elliptic curve; ssh-keygen -t ecdsa makes one")
+    return key.public_key().public_bytes(
+        serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
+    )

@@ -26,8 +26,8 @@ from fedlocal.methods.simulation import (
     replace_scoring_settings,
 )
 from fedlocal.objective.network.frozen import split_into_blocks
-from fedlocal.objective.scoring.settings import Decision, Scoring
-from fedlocal.rounds.privacy.sites import SiteAccount
+from fedlocal.objective.scoring.decision import Decision, Scoring
+from fedlocal.rounds.privacy.example import SiteAccount
 from fedlocal.runs.checkpoints.fingerprint import (
     digest_array_contents,
     digest_data_and_partition,

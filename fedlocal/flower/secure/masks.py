@@ -26,13 +26,13 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from numpy.typing import NDArray
 
-from fedlocal.flower.deploy.certificates import generate_node_key_pair
 from fedlocal.flower.protocol.refusals import Refused
 from fedlocal.flower.protocol.roster import (
     MIN_MASKED_SITES,
     NODE_KEY,
     ROSTER,
     Roster,
+    generate_node_key_pair,
     load_private_key,
     load_roster,
     parse_public_key,

@@ -13,8 +13,8 @@ from fedlocal.flower.secure.masks import Words, check_range, decode, encode
 from fedlocal.flower.secure.messages import Shapes
 from fedlocal.rounds.cohorts.memory_needs import list_sum_weights
 from fedlocal.rounds.messages.formats import SummedMessages
-from fedlocal.rounds.round_info import build_round_info
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
+from fedlocal.rounds.server import build_round_info
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.settings.errors import ConfigError
 from fedlocal.slots.capabilities import ReadsMeanSquare

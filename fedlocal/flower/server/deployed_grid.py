@@ -22,8 +22,7 @@ from flwr.supercore.inflatable.inflatable_object import iterate_object_tree
 from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents
 from flwr.superlink.grid import HttpGrid
 
-from fedlocal.flower.host.flower_internals import set_message_id
-from fedlocal.flower.host.wire_numbers import ErrorCode
+from fedlocal.flower.host.flower_internals import ErrorCode, set_message_id
 
 # The last poll for a reply comes shortly after the request's expiry.
 _GRACE_SECONDS = 5.0

@@ -63,8 +63,7 @@ from fedlocal.rounds.extensions.guard import (
 )
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.formats import has_finite_auxiliary_values
-from fedlocal.rounds.round_setup import init_compact_server
-from fedlocal.rounds.run_state import NO_CLIENTS, Answers, RoundPlan, RunState
+from fedlocal.rounds.run_state import NO_CLIENTS, Answers, RoundPlan, RunState, init_compact_server
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.settings.errors import ConfigError
 from fedlocal.slots.correction.drift import MeanDriftState

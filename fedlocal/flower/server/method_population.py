@@ -8,14 +8,16 @@ from typing import Any
 import numpy as np
 from flwr.app import RecordDict
 
-from fedlocal.flower.protocol.records import (
+from fedlocal.flower.protocol.method_payloads import (
     EMPTY_PAYLOAD,
-    NO_ROUND,
-    Delivery,
-    TrainRequest,
     decode_scores_by_eval_set,
     decode_update,
     encode_payload,
+)
+from fedlocal.flower.protocol.records import (
+    NO_ROUND,
+    Delivery,
+    TrainRequest,
     encode_train_request,
     map_clients_to_partitions,
 )
@@ -32,7 +34,7 @@ from fedlocal.methods.simulation import (
     SetScores,
     Update,
 )
-from fedlocal.methods.state.protocol_state import read_batch_positions
+from fedlocal.methods.state.store import read_batch_positions
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.utils.arrays import IntArray
 

@@ -8,13 +8,14 @@ from flwr.app import RecordDict
 from safetensors.torch import load_file
 from torch import Tensor
 
-from fedlocal.flower.protocol.closing import encode_global_model, encode_run_end_notice
+from fedlocal.flower.protocol.method_payloads import EMPTY_PAYLOAD
 from fedlocal.flower.protocol.records import (
-    EMPTY_PAYLOAD,
     NO_ROUND,
     Delivery,
     RunSpec,
     TrainRequest,
+    encode_global_model,
+    encode_run_end_notice,
     encode_train_request,
     list_partition_clients,
 )
@@ -34,7 +35,7 @@ from fedlocal.rounds.evaluations.evaluated_model import (
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.loop import State
-from fedlocal.runs.results.model_privacy import get_dp_guarantee
+from fedlocal.runs.results.tensor_files import get_dp_guarantee
 from fedlocal.utils.files.run_layout import MODEL
 from fedlocal.utils.run_warnings import get_logger
 

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from flwr.app import RecordDict
 
-from fedlocal.flower.deploy.processes import MARKER_VARIABLE
-from fedlocal.flower.protocol.eager_steps import adopt_node_eager_fallback
+from fedlocal.flower.host.isolation import MARKER_VARIABLE
 from fedlocal.flower.protocol.plain_records import inline_payloads, restore_inlined_payloads
+from fedlocal.flower.protocol.records import adopt_node_eager_fallback
 from fedlocal.flower.protocol.refusals import (
     BUDGET_SPENT,
     CAUSES_BEFORE_COMPUTING,
@@ -32,7 +32,7 @@ from fedlocal.flower.server.round_requests import (
 )
 from fedlocal.flower.server.site_registry import MAX_POLL_SECONDS, SiteRegistry
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.client.trace_status import TraceStatus
+from fedlocal.rounds.client.monitors import TraceStatus
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.settings.errors import ConfigError

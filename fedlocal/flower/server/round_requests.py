@@ -8,7 +8,6 @@ import numpy as np
 from flwr.app import RecordDict
 from torch import Tensor
 
-from fedlocal.flower.protocol.eager_steps import add_eager_fallback_flag
 from fedlocal.flower.protocol.handshake import (
     DATA,
     add_expected_dp_settings,
@@ -20,6 +19,7 @@ from fedlocal.flower.protocol.records import (
     Delivery,
     RunSpec,
     TrainRequest,
+    add_eager_fallback_flag,
     decode_reply,
     encode_train_request,
     list_partition_clients,
@@ -33,14 +33,14 @@ from fedlocal.flower.protocol.refusals import (
 )
 from fedlocal.flower.protocol.sites import Site
 from fedlocal.flower.protocol.transport import Machine
-from fedlocal.methods.errors import MethodError
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.cohorts.cohort import get_consumed_batch_counts
 from fedlocal.rounds.messages.payload import pack_broadcast, pack_model, unpack_model, unpack_upload
-from fedlocal.rounds.privacy.sites import SiteAccount
+from fedlocal.rounds.privacy.example import SiteAccount
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.checks import MethodError
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves
 

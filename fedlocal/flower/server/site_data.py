@@ -33,8 +33,8 @@ from fedlocal.flower.server.site_noise import account_for_site_dp_noise
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.cohorts.client_table import ClientTable
-from fedlocal.rounds.privacy.sites import SiteAccount
-from fedlocal.rounds.round_setup import init_compact_server
+from fedlocal.rounds.privacy.example import SiteAccount
+from fedlocal.rounds.run_state import init_compact_server
 from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves

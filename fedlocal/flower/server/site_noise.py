@@ -27,13 +27,17 @@ from fedlocal.flower.protocol.sites import Site
 from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import EPSILON
-from fedlocal.rounds.privacy.budget import check_privacy_budget, limit_rounds_to_privacy_budget
-from fedlocal.rounds.privacy.leakage import warn_of_privacy_costs
-from fedlocal.rounds.privacy.sites import RequestedSteps, SiteAccount, SiteNoise
+from fedlocal.rounds.privacy.budget import (
+    check_privacy_budget,
+    limit_rounds_to_privacy_budget,
+    warn_of_privacy_costs,
+)
+from fedlocal.rounds.privacy.example import RequestedSteps, SiteAccount, SiteNoise
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.settings.errors import ConfigError, instantiate_group
+from fedlocal.settings.errors import ConfigError
+from fedlocal.settings.targets import instantiate_group
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.files.reading import wrap_parse_errors
 from fedlocal.utils.files.run_layout import REQUESTED_STEPS, SUMMARY

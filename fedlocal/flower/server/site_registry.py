@@ -11,7 +11,7 @@ from flwr.app import ConfigRecord, RecordDict
 from flwr.serverapp import Grid
 
 from fedlocal.flower.host.event_log import append_event
-from fedlocal.flower.protocol.code_digest import digest_code
+from fedlocal.flower.host.software import digest_code
 from fedlocal.flower.protocol.handshake import (
     CODE_MISMATCH_WARNING,
     HandshakeFailure,

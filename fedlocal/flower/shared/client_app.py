@@ -10,7 +10,7 @@ from flwr.clientapp import ClientApp
 import fedlocal.flower.node.handlers  # noqa: F401
 from fedlocal.flower.client_app import app as job_app
 from fedlocal.flower.engine.shared import RELEASE_ACTION, JobFolder
-from fedlocal.flower.host.wire_numbers import ErrorCode
+from fedlocal.flower.host.flower_internals import ErrorCode
 from fedlocal.flower.node.build import clear_node_caches
 from fedlocal.flower.shared.process_state import ProcessState
 from fedlocal.settings.errors import describe_user_code_error

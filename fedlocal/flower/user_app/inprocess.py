@@ -46,8 +46,12 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
 from fedlocal.flower.host.app_bundle import to_plain_config
-from fedlocal.flower.host.flower_internals import set_id_from_content, use_server_identity
-from fedlocal.flower.host.wire_numbers import SUPERLINK_NODE_ID, ErrorCode
+from fedlocal.flower.host.flower_internals import (
+    SUPERLINK_NODE_ID,
+    ErrorCode,
+    set_id_from_content,
+    use_server_identity,
+)
 from fedlocal.vectors.rng import use_global_seed
 
 log = getLogger("flwr")

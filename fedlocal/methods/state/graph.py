@@ -16,7 +16,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.errors import MethodError
 from fedlocal.methods.packing import (
     MUTABLE_TYPES,
     PRIMITIVE_TYPES,
@@ -36,6 +35,7 @@ from fedlocal.methods.state.setup_objects import (
     read_attributes_to_save,
 )
 from fedlocal.objective.network.frozen import is_quantized
+from fedlocal.utils.checks import MethodError
 
 Node = dict[str, Any]
 

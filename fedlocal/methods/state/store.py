@@ -2,28 +2,37 @@
 
 Every round starts from the stored copy. An uninterrupted run therefore takes the same path as a
 resumed one, and no state shares memory with a model that another client trains.
+
+Store fedlocal's own state, such as batch positions, with `client.state` or `server.state`.
+
+This protocol state is hidden from hooks. On a client it is the compressor's state, such as the
+error feedback residual; on the server, the schedule and batch positions, availability and attack.
+
+Track each client's position in its sequence of batches, for a `fedlocal.Method`.
+
+The server stores the positions, as `rounds/cohorts/cohort.py` does for strategies. A position
+counts only the batches of the sequence, whereas the ledger also counts other steps.
 """
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from types import FunctionType
 from typing import Any
 from uuid import uuid4
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from fedlocal.methods.batches import is_client_loader_or_dataset
-from fedlocal.methods.errors import MethodError
 from fedlocal.methods.packing import (
     MUTABLE_TYPES,
     PRIMITIVE_TYPES,
     Packed,
     Packer,
-    are_equal,
     can_pack,
     copy_tensor,
     create_reference_resolvers,
@@ -32,7 +41,7 @@ from fedlocal.methods.packing import (
     read_state_graph,
     rebuild_packed_value,
 )
-from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.methods.state.graph import (
     MissingObjectError,
     StateReader,
@@ -41,11 +50,10 @@ from fedlocal.methods.state.graph import (
 )
 from fedlocal.methods.state.module_values import (
     ModuleStateRestorer,
-    has_default_state_handling,
+    WorkingModel,
     iter_attribute_locations,
     list_tensors,
 )
-from fedlocal.methods.state.protocol_state import append_internal_state
 from fedlocal.methods.state.setup_objects import (
     SetupObjectIndex,
     has_state_dict,
@@ -56,6 +64,10 @@ from fedlocal.methods.state.setup_objects import (
 from fedlocal.migrations import FORMAT
 from fedlocal.migrations.states import fit_method_state
 from fedlocal.objective.network.frozen import is_quantized
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.checks import MethodError
+
+_GRAPH_KEY = "protocol"
 
 
 class StateStore:
@@ -405,69 +417,83 @@ def list_nested_values(
                 yield from list_nested_values(item, item_path, seen_ids)
 
 
-class WorkingModel:
-    """The module that clients train in turn, with a snapshot to reset it to before each client.
+class _ArrayPacker(Packer):
+    """Serializes nested values to JSON plus tensors like `Packer`, but also accepts NumPy arrays.
 
-    Attributes:
-        module: The module.
-        module_values: Reads and restores the module's values.
-        added_attributes: For each tensor or attribute that `setup_client` added to the module, by
-            name, the dict that holds it and its key there. The values are saved with the client's
-            state.
-        setup_index: A cache in which `StateStore` keeps its index of the module's objects. Clients
-            whose states hold only plain data share it.
-        is_plain: Whether `load_state_dict` overwrites all parameters and has no other effect.
+    The state of a client availability model may contain such arrays.
     """
 
-    def __init__(self, module: nn.Module, initial: dict[str, Tensor], base: Any = None) -> None:
-        """Take a snapshot of the module.
+    def _convert_value(self, value: Any, path: str) -> Any:
+        if isinstance(value, np.ndarray):
+            _, position = self.add_tensor(torch.from_numpy(value.copy()))
+            return ["array", position]
+        return super()._convert_value(value, path)
 
-        Args:
-            module: The module.
-            initial: Tensors by name, which the snapshot references instead of copying equal ones.
-            base: The `WorkingModel` from before `setup_client`, whose unchanged parts are reused.
-        """
-        self.module = module
-        self.module_values = ModuleStateRestorer(module, base and base.module_values)
-        self._values = self.module_values.read("client.model")
-        self._tensors = self._values["tensors"]
-        # An expanded view of a parameter can be reset only through that parameter.
-        is_expanded = any(0 in one.stride() for one in self._tensors.values() if is_dense(one))
-        self.is_plain = has_default_state_handling(module) and not is_expanded
-        for name, tensor in self._tensors.items():
-            # A wrapper, such as an adapter, gives the tensors of its layer other names.
-            initial_name = base._names.get(tensor.data_ptr(), name) if base else name
-            original = initial.get(initial_name)
-            self._tensors[name] = original if are_equal(tensor, original) else tensor.clone()
-        self.added_attributes: dict[str, tuple[dict[str, Any], str]] = {}
-        self.setup_index: Any = None
-        if base is None:
-            self._names = {one.data_ptr(): name for name, one in module.named_parameters()}
-            self._entries = {
-                name: table[key] for name, table, key in iter_attribute_locations(module)
-            }
-        else:
-            self.added_attributes = base._find_added_attributes()
 
-    def reset(self, copies_parameters: bool = True) -> nn.Module:
-        """Restore the module to the snapshot and return it.
+def append_internal_state(
+    state_graph: dict[str, Any], tensors: tuple[Tensor, ...], internal_state: Any
+) -> tuple[Tensor, ...]:
+    """Append internal state, such as a compressor's residual, to a saved client or server state.
 
-        If `copies_parameters` is false, the caller must overwrite the values of all parameters.
-        """
-        self.module_values.write(self._values, "client.model", copies_parameters)
-        return self.module
+    Args:
+        state_graph: The JSON graph of a client's or the server's state; modified in place.
+        tensors: The tensors to which the graph refers.
+        internal_state: The internal state; None and () add nothing.
 
-    def record_setup(self) -> WorkingModel:
-        """Return a snapshot of the module after `setup_client`; `self` if nothing has changed."""
-        if self.module_values.is_unchanged(self._values):
-            return self
-        return WorkingModel(self.module, self._tensors, self)
+    Returns:
+        `tensors`, followed by the tensors of the internal state.
+    """
+    if internal_state is None or (isinstance(internal_state, tuple) and not internal_state):
+        return tensors
+    packer = _ArrayPacker({})
+    state_graph[_GRAPH_KEY] = len(tensors), packer.add(internal_state, "the state of a component")
+    return *tensors, *packer.finish(None).tensors
 
-    def _find_added_attributes(self) -> dict[str, tuple[dict[str, Any], str]]:
-        """Return (holding dict, key) of each attribute set since the snapshot, by dotted name."""
-        tensors = {id(one) for one in self._entries.values() if isinstance(one, Tensor)}
-        return {
-            name: (table, key)
-            for name, table, key in iter_attribute_locations(self.module)
-            if table[key] is not self._entries.get(name, self) and id(table[key]) not in tensors
-        }
+
+def read_internal_state(packed_state: Packed | None, device: torch.device) -> Any:
+    """Extract fedlocal's internal state from a client's or the server's serialized state.
+
+    The internal state is hidden from the user's hooks; an example is a compressor's error feedback
+    residual. The result is a copy, or None if `packed_state` is None or has no internal state.
+    """
+    if packed_state is None:
+        return None
+    graph = read_state_graph(packed_state)
+    if _GRAPH_KEY not in graph:
+        return None
+    first_tensor, structure = graph[_GRAPH_KEY]
+    protocol_part = packed_state._replace(tensors=packed_state.tensors[first_tensor:])
+    readers = create_reference_resolvers(protocol_part, {}, device)
+    return rebuild_packed_value(
+        structure, readers | {"array": lambda at: readers["cpu"](at).numpy()}
+    )
+
+
+def read_batch_positions(sim: MethodSimulation, state: MethodState) -> IntArray | None:
+    """Return how many batches each client has consumed in all rounds so far, [K].
+
+    Return None with `batch_order=round`, where each round draws its batches independently.
+    """
+    if sim.batch_order == "round":
+        return None
+    protocol_state = read_internal_state(state.server, sim.device)
+    return protocol_state[-1] if protocol_state else np.zeros(len(sim.clients), np.int64)
+
+
+def compute_next_batch_positions(
+    sim: MethodSimulation, state: MethodState, batches_taken: Mapping[int, int]
+) -> list[IntArray]:
+    """Return each client's total number of consumed batches after this round.
+
+    `batches_taken` holds this round's numbers by client id.
+
+    Returns:
+        A list to append to the server's stored state. It holds one array [K], or nothing with
+        `batch_order=round`, where each round draws its batches independently.
+    """
+    positions = read_batch_positions(sim, state)
+    if positions is None:
+        return []
+    for client, count in batches_taken.items():
+        positions[client] += count
+    return [positions]

@@ -14,10 +14,9 @@ from torch.nn import functional as F
 from fedlocal.data.clients.batches import BatchSize
 from fedlocal.data.clients.clients import Clients
 from fedlocal.data.target_check import check_class_index_targets, check_torch_class_targets
-from fedlocal.objective.accuracy import get_ignore_index, unwrap_partial
 from fedlocal.objective.checks.dry_run import (
+    TRIAL_SEED,
     DryRun,
-    copy_model_sharing_frozen,
     raise_if_out_of_memory,
     run_check_or_skip_on_oom,
 )
@@ -35,25 +34,39 @@ from fedlocal.objective.checks.write_trial import (
     find_model_state_writes,
     merge_model_state_writes,
 )
-from fedlocal.objective.class_criteria import TORCH_IGNORE_INDEX, CrossEntropy
-from fedlocal.objective.criteria import Criterion
+from fedlocal.objective.criteria import (
+    TORCH_IGNORE_INDEX,
+    Criterion,
+    CrossEntropy,
+    get_ignore_index,
+    unwrap_partial,
+)
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import BATCH_NORMS
 from fedlocal.objective.loss_context import bind_trial_context, record_layers
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.network.forward import Task
-from fedlocal.objective.network.model import set_train_mode
+from fedlocal.objective.network.model import (
+    copy_model_sharing_frozen,
+    copy_model_sharing_parameters,
+    has_only_builtin_layers,
+    set_train_mode,
+)
 from fedlocal.objective.network.writes import Writes
-from fedlocal.objective.objective import Loss, Objective
-from fedlocal.objective.options import Buffers
-from fedlocal.objective.randomness.keyed_random import Randomness
+from fedlocal.objective.objective import Buffers, Loss, Objective
+from fedlocal.objective.randomness.seeding import Randomness
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import warn
+from fedlocal.vectors.rng import draw_probe_noise
+from fedlocal.vectors.trees import leaves, tree_map
 
 # Eager steps with seeded generators are right whatever a model draws.
 _UNKNOWN_TRAITS = ModelTraits(
     changed=(), random=Randomness(in_train=True, in_eval=True), unkeyed="forward"
 )
+
+# Largest change of a parameter or buffer in the check.
+_PERTURBATION = 0.02
 
 
 def detect_training_side_effects(
@@ -389,3 +402,54 @@ def compute_squared_error(output: Tensor, target: Tensor) -> Tensor:
 def _to_column_vector(values: Tensor) -> Tensor:
     """Reshape a scalar or a vector to [n, 1]; return other tensors unchanged."""
     return values.reshape(-1, 1) if values.dim() < 2 else values
+
+
+def ensure_stateless_evaluation(
+    objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor
+) -> Objective:
+    """Return an objective whose outputs in eval mode do not depend on earlier calls.
+
+    If a test call shows that the model keeps state between calls, the result copies the model for
+    each evaluation. Otherwise `objective` itself is returned.
+
+    Args:
+        objective: The model with its loss and data. Its eval-mode model must not have been called
+            yet.
+        x: The initial shared parameters as a flat vector, [P].
+        local_parts: The initial personal parameters and buffers.
+        inputs: Some examples in the format of `objective.x`, [B, ...].
+    """
+    if has_only_builtin_layers(objective.evaluated) or _is_stateless_in_eval_mode(
+        objective, x, local_parts, inputs
+    ):
+        return objective
+    return replace(objective, caches_in_eval=True)
+
+
+@torch.no_grad()
+def _is_stateless_in_eval_mode(
+    objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor
+) -> bool:
+    """Test whether a model's output in eval mode is unaffected by earlier calls.
+
+    A copy of the model is called on `inputs`, first with the shared parameters `x` and the personal
+    parameters and buffers `local_parts`, then with perturbed values. The second output must equal
+    that of a fresh copy bit for bit. If a call raises, the result is False: treating a model as
+    stateful costs only time.
+    """
+    key = torch.tensor(TRIAL_SEED, device=x.device) if objective.random.in_eval else ()
+    x, local_parts = tree_map(torch.clone, (x, local_parts))
+    used = replace(objective, evaluated=copy_model_sharing_parameters(objective.evaluated))
+    generator = torch.Generator().manual_seed(TRIAL_SEED)
+    try:
+        used.output(x, local_parts, inputs, key)
+        for vector in leaves((x, local_parts)):
+            # `data` keeps the address and the version, by which a cache may identify a tensor.
+            noise = draw_probe_noise(vector, generator, is_uniform=True).abs_()
+            vector.data.add_(noise, alpha=_PERTURBATION)
+        again = used.output(x, local_parts, inputs, key)
+        fresh = replace(objective, caches_in_eval=True).output(x, local_parts, inputs, key)
+        return torch.equal(again, fresh)
+    except Exception:
+        # The changed parameters may be invalid for the model.
+        return False

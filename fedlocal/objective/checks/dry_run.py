@@ -3,9 +3,8 @@
 import gc
 import re
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -16,26 +15,18 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.arrays import format_dtype
-from fedlocal.data.lazy.collated import LAST_READ_EXAMPLE, CollatedInputs
+from fedlocal.data.lazy.inputs import LAST_READ_EXAMPLE, CollatedInputs
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.loss_context import takes_context
 from fedlocal.objective.losses import squared_error
-from fedlocal.objective.network.attributes import snapshot_python_attributes
 from fedlocal.objective.network.forward import (
     FORWARD_ADVICE,
     Task,
     assemble_model_batch,
     call_model,
 )
-from fedlocal.objective.network.frozen import (
-    find_shareable_frozen_parameters,
-    make_weight_sharing_memo,
-)
 from fedlocal.objective.precision import call_in_at_least_float32
-from fedlocal.objective.randomness.seeded_random import (
-    RandomFunctionLog,
-    use_seeded_global_generators,
-)
+from fedlocal.objective.randomness.seeding import RandomFunctionLog, use_seeded_global_generators
 from fedlocal.utils.checks import HookError
 from fedlocal.utils.machine.memory import is_out_of_memory
 from fedlocal.utils.run_warnings import get_logger
@@ -48,11 +39,6 @@ CHANNEL_ERROR_PATTERN = re.compile(r"to have (\d+) channels, but got")
 HALF_DTYPE_PATTERN = re.compile(r"BFloat16|Half")
 # Beginning of torch's warning that a loss broadcasts its output and target.
 BROADCAST_WARNING = "Using a target size"
-# End of the error message for a model that modifies its parameters in place.
-IN_PLACE_ADVICE = (
-    ", as nn.Embedding does with max_norm; compute a new tensor instead, for example with"
-    " torch.nn.utils.parametrize"
-)
 # Random key of the dry runs. Any value will do: equal keys must give equal results.
 TRIAL_SEED = 20_261_128
 
@@ -273,44 +259,6 @@ def _describe_shape_mismatch(output: Tensor, targets: Tensor) -> str:
         else "for class indices use a classification loss, such as cross_entropy"
     )
     return f"the loss compares numbers element-wise, and {shapes} differ in shape; {advice}"
-
-
-def copy_model_sharing_frozen(
-    model: nn.Module,
-    uncopied_tensors: Sequence[Tensor] = (),
-    shared: Iterable[nn.Parameter] | None = None,
-) -> nn.Module:
-    """Deep-copy a model; by default the copy shares the memory of the frozen parameters.
-
-    Args:
-        model: The model.
-        uncopied_tensors: Tensors that the copy references instead of copying them.
-        shared: Parameters whose memory the copy shares; None for the frozen parameters.
-
-    Raises:
-        ValueError: The model cannot be copied.
-    """
-    memo = make_weight_sharing_memo(
-        find_shareable_frozen_parameters(model).values() if shared is None else shared
-    )
-    try:
-        return deepcopy(model, memo | {id(tensor): tensor for tensor in uncopied_tensors})
-    except (RuntimeError, TypeError) as error:
-        name = _find_non_leaf_attribute(model)
-        if name is None:
-            first_line = (str(error).splitlines() or [""])[0]
-            raise ValueError(f"the model cannot be copied: {first_line}") from error
-        raise ValueError(
-            f"the model cannot be copied with the attribute {name}, which was computed from its"
-            " parameters: remove the attribute, or detach it; torch.nn.utils.parametrizations has a"
-            " weight_norm and a spectral_norm that compute the weight in forward"
-        ) from error
-
-
-def _find_non_leaf_attribute(model: nn.Module) -> str | None:
-    """Return the name of a model attribute that is a non-leaf tensor and so breaks `deepcopy`."""
-    found = snapshot_python_attributes(model).items()
-    return next((path for path, one in found if isinstance(one, Tensor) and not one.is_leaf), None)
 
 
 @contextmanager

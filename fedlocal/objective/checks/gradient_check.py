@@ -1,36 +1,68 @@
-"""Compare the objective's gradient with the gradient from `backward()`.
+"""Check that the objective's gradient is that of `backward()`, also with gradient accumulation.
 
 The objective swaps the parameters in the attributes of the model's modules. If `forward` reads a
 parameter in another way, such as through a Python list or another stored reference, that parameter
 would silently keep its initial value.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.dry_run import (
-    IN_PLACE_ADVICE,
-    TRIAL_SEED,
-    copy_model_sharing_frozen,
-    suppress_errors_except_oom,
+from fedlocal.data.lazy.sources import Source
+from fedlocal.data.target_check import iterate_target_blocks
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, suppress_errors_except_oom
+from fedlocal.objective.checks.rowwise_check import ROWWISE_SEED
+from fedlocal.objective.checks.tolerances import (
+    are_close,
+    are_within_rounding,
+    record_numeric_precision,
 )
-from fedlocal.objective.checks.tolerances import record_numeric_precision
 from fedlocal.objective.checks.write_trial import StorageAccessLog, find_storage
 from fedlocal.objective.gradients import Batch, LocalParts
-from fedlocal.objective.network.forward import assemble_model_batch, call_model
-from fedlocal.objective.network.frozen import split_into_blocks
+from fedlocal.objective.layout import is_buffer_resized
+from fedlocal.objective.network.forward import Task, assemble_model_batch, call_model
+from fedlocal.objective.network.frozen import find_quantized_layers, split_into_blocks
+from fedlocal.objective.network.model import (
+    copy_model_sharing_frozen,
+    copy_model_sharing_parameters,
+)
+from fedlocal.objective.network.writes import IN_PLACE_ADVICE, Writes, are_identical
 from fedlocal.objective.objective import Objective
-from fedlocal.objective.precision import call_in_at_least_float32, use_full_precision
-from fedlocal.vectors.rng import draw_probe_noise
-from fedlocal.vectors.trees import Tree, is_present, load_flat_vector, tree_map
+from fedlocal.objective.precision import (
+    call_in_at_least_float32,
+    use_full_precision,
+    widen_to_float32,
+)
+from fedlocal.objective.randomness.seeding import use_seeded_global_generators
+from fedlocal.objective.steps.batch_reader import compute_target_weights
+from fedlocal.objective.steps.micro_batches import (
+    ACCUMULATE_ADVICE,
+    LossDivisorTracker,
+    backward_in_micro_batches,
+    split_evenly,
+)
+from fedlocal.utils.run_warnings import get_logger
+from fedlocal.vectors.rng import draw_probe_noise, use_global_seed
+from fedlocal.vectors.trees import Tree, is_present, leaves, load_flat_vector, tree_map
+
+log = get_logger(__name__)
 
 # Standard deviations of the parameter noise, tried in turn, since large noise may overflow.
 PERTURBATIONS = (0.1, 0.01, 0.001)
+
+# Standard deviation of the noise added to the parameters: initially all outputs may be equal.
+PERTURBATION = 0.02
+ACCUMULATION_CHECK = "that accumulate gives the gradient of the whole batch"
+NOT_A_MEAN_REASON = (
+    "the loss is not a mean over the targets that are not ignored, or the model mixes examples in"
+    " train mode"
+)
 
 
 @use_full_precision()
@@ -178,3 +210,281 @@ def _compute_reference_gradients(
         for name, p in model.named_parameters()
         if name in trained
     }
+
+
+def check_gradient_accumulation(
+    objective: Objective, x: Tensor, local_parts: LocalParts, example_indices: Tensor
+) -> None:
+    """Raise ValueError if gradient accumulation does not reproduce the whole batch's gradient.
+
+    A model that draws random numbers, as in dropout, gets a warning, since its micro-batches draw
+    other numbers than the whole batch would.
+
+    Args:
+        objective: Model, loss and examples.
+        x: The initial parameters that clients exchange, flattened, [P].
+        local_parts: The initial personal parameters and buffers.
+        example_indices: Indices of the examples on which the gradients are compared, [B].
+    """
+    parts = objective.accumulate
+    if reason := explain_inexact_accumulation(objective, x, local_parts, example_indices):
+        raise make_accumulation_error(parts, reason)
+    if objective.task is not None:
+        source = Source(objective.x, objective.y, objective.scale)
+        read = partial(source.read, example_indices.numpy(force=True))
+        check_micro_batch_gradients(objective.model, objective.task, objective.loss, read, parts)
+    elif objective.random.in_train:
+        warn_of_micro_batch_randomness(parts, is_mean_verified=not objective.random.in_eval)
+
+
+def explain_inexact_accumulation(
+    objective: Objective, x: Tensor, local_parts: LocalParts, example_indices: Tensor
+) -> str:
+    """Return why gradient accumulation would differ from the whole batch's gradient, or "".
+
+    Typical reasons are BatchNorm, or a loss that is not a mean over targets.
+
+    Args:
+        objective: The model, the loss and the training examples.
+        x: The initial parameters that clients exchange, flattened, [P].
+        local_parts: The initial personal (never exchanged) parameters and the buffers.
+        example_indices: Indices of the examples on which the gradients are compared, [B].
+    """
+    if is_present(local_parts.buffers):
+        return (
+            f"each micro-batch would change {objective.layout.buffers.names[0]}; use GroupNorm in"
+            " place of BatchNorm, or buffers=frozen"
+        )
+    remedy = ACCUMULATE_ADVICE if objective.accumulate > 1 else ""
+    if objective.in_context is not None:
+        return f"the loss reads more than outputs and targets{remedy}"
+    if _has_smoothed_zero_weight_targets(objective):
+        return f"label_smoothing gives a loss to targets whose class has the weight 0{remedy}"
+    if objective.random.in_eval:
+        return ""
+    if not objective.rowwise:
+        return f"an output depends on the other examples, as with BatchNorm{remedy}"
+    if not _is_accumulation_exact(objective, x, local_parts, example_indices):
+        return NOT_A_MEAN_REASON + remedy
+    return ""
+
+
+def _has_smoothed_zero_weight_targets(objective: Objective) -> bool:
+    """Return whether the loss uses label smoothing while some training target has the weight 0.
+
+    Smoothing gives a loss to targets of a class with the weight 0, so gradient accumulation cannot
+    weight its micro-batches correctly.
+    """
+    loss = objective.loss
+    y = objective.y
+    settings = getattr(loss, "keywords", {})
+    if not getattr(loss, "label_smoothing", settings.get("label_smoothing")):
+        return False
+    return any(
+        ((compute_target_weights(loss, part) == 0) & (part >= 0)).any()
+        for part in iterate_target_blocks(y)
+    )
+
+
+@use_full_precision()
+@torch.no_grad()
+def _is_accumulation_exact(
+    objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor
+) -> bool:
+    """Return whether two micro-batches give the whole batch's gradient, up to rounding.
+
+    Args:
+        objective: The model, the loss and the training examples.
+        x: The flat shared parameters, [P]; the comparison uses a randomly perturbed copy.
+        local_parts: The initial personal (never exchanged) parameters and the buffers.
+        rows: Indices of the batch's examples, [B].
+    """
+    exact = replace(objective, precision="full", l2=0.0)
+    if objective.random.in_train:
+        model = copy_model_sharing_parameters(objective.evaluated)
+        exact = replace(exact, model=model, writes=Writes())
+    generator = torch.Generator().manual_seed(ROWWISE_SEED)
+    perturbed = x + PERTURBATION * torch.randn(x.shape, generator=generator).to(x)
+    batch = Batch(rows)
+    whole, accumulated = (
+        leaves(tuple(replace(exact, accumulate=parts).gradient(perturbed, local_parts, batch)))
+        for parts in (1, 2)
+    )
+    if all(map(are_close, accumulated, whole, strict=False)):
+        return True
+    calls = list[tuple[Tensor, Tensor]]()
+
+    def record_call(output: Tensor, targets: Tensor) -> Tensor:
+        calls.append((output.detach(), targets))
+        return objective.loss(output, targets)
+
+    recording = replace(exact, loss=record_call, accumulate=1)
+    is_near = are_within_rounding(
+        accumulated, whole, lambda: recording.gradient(perturbed, local_parts, batch)
+    )
+    # The tolerance of a low-precision model may hide a loss term that is not a mean.
+    return is_near and all(_is_loss_weighted_mean(objective.loss, *call) for call in calls)
+
+
+def _is_loss_weighted_mean(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> bool:
+    """Return whether a batch's loss equals the weighted mean of the losses of its two halves.
+
+    Each half is weighted by its number of non-ignored targets, or by the sum of their class
+    weights. Gradient accumulation relies on this property.
+    """
+    parts = [*split_evenly(len(targets), 2)]
+    weights = [float(compute_target_weights(loss, targets[part]).sum()) for part in parts]
+    pairs = zip(weights, parts, strict=True)
+    terms = [weight * loss(output[part], targets[part]) for weight, part in pairs if weight]
+    return not terms or are_close(torch.stack(terms).sum() / sum(weights), loss(output, targets))
+
+
+def make_accumulation_error(num_micro_batches: int, reason: str) -> ValueError:
+    """Return the error that says why gradient accumulation cannot reproduce a full-batch step."""
+    return ValueError(
+        f"accumulate={num_micro_batches} cannot reproduce the full-batch step with gradient"
+        f" accumulation: {reason}"
+    )
+
+
+def warn_of_micro_batch_randomness(num_micro_batches: int, is_mean_verified: bool) -> None:
+    """Warn that gradient accumulation changes the model's random numbers, such as dropout masks.
+
+    Args:
+        num_micro_batches: The number of micro-batches per batch.
+        is_mean_verified: Whether the loss was verified to be a mean over targets. If not, the
+            warning adds that this is only assumed.
+    """
+    unchecked = "; the loss is assumed to be a mean over targets, which was not checked"
+    log.warning(
+        "accumulate=%d draws different random numbers (for example in dropout) than the whole batch"
+        " would: the steps are equal in distribution only%s",
+        num_micro_batches,
+        "" if is_mean_verified else unchecked,
+    )
+
+
+@use_full_precision()
+@torch.enable_grad()
+def check_micro_batch_gradients(
+    model: nn.Module,
+    task: Task,
+    loss: Callable[..., Tensor],
+    read_batch: Callable[[], Any],
+    num_micro_batches: int,
+) -> None:
+    """Raise ValueError if gradient accumulation does not reproduce the whole batch's gradient.
+
+    The batch may have any structure. A model that draws random numbers, as in dropout, gets a
+    warning, since its micro-batches draw other numbers than the whole batch would.
+
+    Args:
+        model: The model in train mode; it is not changed.
+        task: Calls the model on a batch, and returns the output and the targets.
+        loss: The loss.
+        read_batch: Returns the same small batch in every call.
+        num_micro_batches: The run's setting `accumulate`, for messages; the test uses two.
+    """
+    trial = _AccumulationTrial(copy_model_sharing_frozen(model), task, loss, read_batch)
+    with (
+        use_global_seed(TRIAL_SEED),
+        use_seeded_global_generators(
+            torch.tensor(TRIAL_SEED, device=trial.trained_parameters[0].device)
+        ),
+    ):
+        _run_accumulation_trial(trial, num_micro_batches)
+
+
+@dataclass(frozen=True)
+class _AccumulationTrial:
+    """Computes losses and gradients on one batch, with and without gradient accumulation.
+
+    Attributes:
+        model: A copy of the model, which the trial changes.
+        task: Calls the model on a batch.
+        loss: (output, targets) -> scalar.
+        read: Returns the same small batch in every call.
+    """
+
+    model: nn.Module
+    task: Task
+    loss: Callable[..., Tensor]
+    read: Callable[[], Any]
+
+    @property
+    def trained_parameters(self) -> list[nn.Parameter]:
+        return [one for one in self.model.parameters() if one.requires_grad]
+
+    def compute_loss(self, batch: Any) -> Tensor:
+        return call_in_at_least_float32(self.loss, *call_model(self.task, self.model, batch))
+
+    def is_random(self) -> bool:
+        """Return whether two calls on the same batch give different losses."""
+        return not are_identical(*(self.compute_loss(self.read()).detach() for _ in range(2)))
+
+    def has_detectable_mean(self) -> bool:
+        """Return whether `LossDivisorTracker` finds a mean in the loss."""
+        batch = self.read()
+        with LossDivisorTracker() as tracker:
+            loss = self.compute_loss(batch)
+        return bool(tracker.get_means(loss))
+
+    def compute_gradient(self, parts: int) -> Tensor:
+        """Return the flat gradient of the batch, accumulated over `parts` micro-batches."""
+        self.model.zero_grad()
+        backward_in_micro_batches(self.compute_loss, self.read(), parts, self.trained_parameters)
+        grads = (
+            torch.zeros_like(p) if p.grad is None else p.grad.to_dense()
+            for p in self.trained_parameters
+        )
+        return torch.cat([widen_to_float32(one).flatten() for one in grads])
+
+
+def _run_accumulation_trial(trial: _AccumulationTrial, num_micro_batches: int) -> None:
+    """Test gradient accumulation on the model copy and the batch that `trial` holds.
+
+    The copy's parameters are perturbed first. A warning is logged if the model is random, or if the
+    denominator of the loss's mean cannot be detected. `num_micro_batches` is only for messages.
+
+    Raises:
+        ValueError: The model changes a buffer, or the accumulated gradient differs from the whole
+            batch's.
+    """
+    generator = torch.Generator().manual_seed(TRIAL_SEED)
+    for parameter in trial.trained_parameters:
+        parameter.data.add_(draw_probe_noise(parameter.data, generator), alpha=PERTURBATION)
+    before = {name: one.clone() for name, one in trial.model.named_buffers()}
+    is_random = trial.is_random()
+    for name, buffer in trial.model.named_buffers():
+        old = before.get(name, buffer)
+        if not (is_buffer_resized(old, buffer) or are_identical(old, buffer)):
+            raise make_accumulation_error(
+                num_micro_batches, f"each micro-batch would change {name}{ACCUMULATE_ADVICE}"
+            )
+    if is_random:
+        trial.model.eval()
+        # In eval mode, 8-bit layers round their inputs, and cuDNN's RNNs have no backward pass.
+        for layer in find_quantized_layers(trial.model).values():
+            layer.train()
+        for layer in trial.model.modules():
+            if isinstance(layer, nn.RNNBase):
+                layer.train().dropout = 0.0
+    is_mean_verified = not (is_random and trial.is_random())
+    if is_mean_verified and not _is_micro_batching_exact(trial):
+        raise make_accumulation_error(num_micro_batches, NOT_A_MEAN_REASON + ACCUMULATE_ADVICE)
+    if is_random:
+        warn_of_micro_batch_randomness(num_micro_batches, is_mean_verified)
+    if not trial.has_detectable_mean():
+        log.warning(
+            "accumulate=%d cannot see by which number the loss divides, and weights micro-batches"
+            " by their examples; that changes the step if their numbers of targets differ",
+            num_micro_batches,
+        )
+
+
+def _is_micro_batching_exact(trial: _AccumulationTrial) -> bool:
+    """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
+    whole = trial.compute_gradient(1)
+    error = (trial.compute_gradient(2) - whole).norm()
+    epsilon = record_numeric_precision(lambda: trial.compute_loss(trial.read())).epsilon
+    return not error > max(epsilon, torch.finfo(whole.dtype).eps) ** 0.5 * whole.norm()

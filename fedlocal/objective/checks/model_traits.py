@@ -12,9 +12,8 @@ a large effect, or a small one that accumulates or that depends on the previous 
 
 import pickle
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
-from math import inf
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,16 +21,14 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import (
-    IN_PLACE_ADVICE,
     TRIAL_SEED,
     DryRun,
     DryRunResult,
     check_loss_broadcasting,
-    copy_model_sharing_frozen,
     suppress_errors_except_oom,
     translate_user_errors,
 )
-from fedlocal.objective.checks.tolerances import record_numeric_precision
+from fedlocal.objective.checks.tolerances import has_only_rounding_noise
 from fedlocal.objective.layout import is_buffer_resized
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import (
@@ -39,13 +36,14 @@ from fedlocal.objective.network.frozen import (
     find_changed_frozen_parameter,
     find_shareable_frozen_parameters,
 )
+from fedlocal.objective.network.model import copy_model_sharing_frozen
 from fedlocal.objective.network.upcasting import list_computing_dtypes
-from fedlocal.objective.network.writes import are_identical
+from fedlocal.objective.network.writes import IN_PLACE_ADVICE, are_identical
 from fedlocal.objective.precision import call_in_at_least_float32, use_full_precision
-from fedlocal.objective.randomness.keyed_random import Randomness
 from fedlocal.objective.randomness.random_ops import has_keyed_implementation
-from fedlocal.objective.randomness.seeded_random import (
+from fedlocal.objective.randomness.seeding import (
     GlobalRngUseDetector,
+    Randomness,
     use_seeded_global_generators,
 )
 from fedlocal.utils.machine.device import use_cudnn_determinism
@@ -53,13 +51,6 @@ from fedlocal.utils.machine.device import use_cudnn_determinism
 # Number of inspections in which a global random state has to change before the model is refused.
 # Other threads, such as Flower's connections, may also draw from the global generators.
 ATTEMPTS = 3
-
-# Pairs of calls that are compared. Independent errors fall into a pattern once in 2^30 checks.
-_PAIRS = 16
-# A difference is systematic if it exceeds this multiple of that between neighboring calls.
-_MARGIN = 4
-
-_Outcome = tuple[Tensor, ...]
 
 
 class ModelTraits(NamedTuple):
@@ -348,71 +339,3 @@ def _pickle_global_rng_states() -> dict[str, bytes]:
     """Return the pickled global random states of Python and NumPy, by name."""
     states = {"Python's random": random.getstate(), "numpy.random": np.random.get_state()}
     return {name: pickle.dumps(state) for name, state in states.items()}
-
-
-def has_only_rounding_noise(
-    first_outcome: _Outcome,
-    run_same_batch: Callable[[], _Outcome],
-    run_other_batch: Callable[[], object],
-    dtypes: Iterable[torch.dtype],
-) -> bool:
-    """Return whether repeated calls differ only by the rounding of nondeterministic GPU kernels.
-
-    Rounding errors are small and independent. Differences that are large, accumulate, or depend on
-    the previous call instead indicate hidden state in the model or the loss.
-
-    Args:
-        first_outcome: The outcome of the first call.
-        run_same_batch: Computes tensors from a fixed batch.
-        run_other_batch: Makes the same call on another batch.
-        dtypes: Dtypes of the model's parameters. The coarsest of these and of the dtypes in which
-            the call computes sets the tolerance.
-    """
-
-    def call_pair() -> tuple[_Outcome, _Outcome]:
-        run_other_batch()
-        return run_same_batch(), run_same_batch()
-
-    first = last = call_pair()
-    noise = torch.zeros(len(first[0]))
-    gaps = [_compute_relative_errors(*first)]
-    for _ in range(_PAIRS - 1):
-        before = last
-        last = call_pair()
-        for distances in map(_compute_relative_errors, before, last, strict=False):
-            noise = noise.maximum(distances)
-        gaps.append(_compute_relative_errors(*last))
-    drift = _compute_relative_errors(first[0], last[0])
-    all_gaps = torch.stack(gaps)
-    largest = torch.stack(
-        [noise, drift, *gaps, _compute_relative_errors(first_outcome, last[0])]
-    ).max()
-    tolerance = _find_tolerance([*dtypes, *(one.dtype for one in first_outcome)])
-    is_small = (
-        largest <= tolerance or largest <= record_numeric_precision(run_same_batch).epsilon ** 0.5
-    )
-    return bool(is_small and (drift.maximum(all_gaps.amin(0)) <= _MARGIN * noise).all())
-
-
-def _find_tolerance(dtypes: Iterable[torch.dtype]) -> float:
-    """Return the relative tolerance: the square root of the coarsest dtype's epsilon."""
-    return max(torch.finfo(one).eps for one in dtypes if one.is_floating_point) ** 0.5
-
-
-def _compute_relative_errors(a: _Outcome, b: _Outcome) -> Tensor:
-    """Return max(abs(x - y)) / max(abs(x)) for each pair of tensors x in `a` and y in `b`.
-
-    For scalar tensors the denominator is at least 1.
-    """
-    return torch.tensor([*map(_compute_relative_error, a, b, strict=False)])
-
-
-def _compute_relative_error(a: Tensor, b: Tensor) -> float:
-    """Return max(abs(a - b)) relative to the largest entry of `a`; inf for unequal shapes."""
-    if a.shape != b.shape:
-        return inf
-    is_equal = (a == b) | (a.isnan() & b.isnan())
-    apart = torch.where(is_equal, 0, a - b).abs().nan_to_num(inf, inf).max()
-    # The terms of a loss may cancel.
-    least = 1e-30 if a.dim() else 1.0
-    return float(apart) / max(float(a.abs().nan_to_num(0, 0).max()), least)

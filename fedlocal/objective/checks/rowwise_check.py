@@ -23,7 +23,6 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedlocal.data.target_check import has_target_value
-from fedlocal.objective.accuracy import get_ignore_index
 from fedlocal.objective.checks.dry_run import (
     raise_if_out_of_memory,
     run_check_or_skip_on_oom,
@@ -34,13 +33,20 @@ from fedlocal.objective.checks.tolerances import (
     are_within_rounding,
     record_numeric_precision,
 )
-from fedlocal.objective.class_criteria import NLL, CrossEntropy
-from fedlocal.objective.criteria import MAE, MSE, BinaryCrossEntropy, Huber
+from fedlocal.objective.criteria import (
+    MAE,
+    MSE,
+    NLL,
+    BinaryCrossEntropy,
+    CrossEntropy,
+    Huber,
+    get_ignore_index,
+)
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import use_full_precision
-from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
+from fedlocal.objective.randomness.seeding import use_seeded_global_generators
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.rng import draw_probe_noise, use_global_seed
 from fedlocal.vectors.trees import is_present, leaves

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from fedlocal.data.clients.clients import Clients, are_all_clients_remote
-from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.inputs import CollatedInputs
 from fedlocal.data.lazy.sources import Source, needs_per_dataset_batches, split_into_eval_batches
 from fedlocal.objective.checks.dry_run import (
     DryRun,
@@ -32,10 +32,10 @@ from fedlocal.objective.checks.rowwise_check import (
 )
 from fedlocal.objective.checks.tolerances import are_close
 from fedlocal.objective.losses import cross_entropy
-from fedlocal.objective.network.attributes import select_third_party_callables
-from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.memory_options import describe_memory_options
+from fedlocal.objective.network.model import has_only_builtin_layers
+from fedlocal.objective.network.writes import select_third_party_callables
 from fedlocal.objective.steps.batch_reader import Trimming
 from fedlocal.utils.arrays import IntArray
 

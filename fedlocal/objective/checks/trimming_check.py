@@ -14,14 +14,13 @@ from torch import Tensor, nn
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective.checks.dry_run import (
     TRIAL_SEED,
-    copy_model_sharing_frozen,
     raise_if_out_of_memory,
     run_check_or_skip_on_oom,
     suppress_errors_except_oom,
 )
+from fedlocal.objective.network.model import copy_model_sharing_frozen
 from fedlocal.objective.precision import use_full_precision
-from fedlocal.objective.randomness.keyed_random import KeyedRandomMode
-from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
+from fedlocal.objective.randomness.seeding import KeyedRandomMode, use_seeded_global_generators
 from fedlocal.objective.steps.batch_reader import Trimming, find_padding_target
 from fedlocal.utils.run_warnings import get_logger
 

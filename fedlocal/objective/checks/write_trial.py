@@ -24,23 +24,24 @@ from fedlocal.data.lazy.structures import iterate_leaf_values
 from fedlocal.objective.checks.dry_run import (
     TRIAL_SEED,
     DryRun,
-    copy_model_sharing_frozen,
     raise_if_out_of_memory,
     suppress_errors_except_oom,
 )
 from fedlocal.objective.checks.tolerances import list_tensors
 from fedlocal.objective.layout import is_buffer_resized
-from fedlocal.objective.network.attributes import (
+from fedlocal.objective.network.forward import call_model
+from fedlocal.objective.network.model import copy_model_sharing_frozen, has_only_builtin_layers
+from fedlocal.objective.network.writes import (
+    Writes,
+    are_identical,
     exclude_torchmetrics_paths,
     is_known_library_code,
     list_changed_attributes,
     snapshot_python_attributes,
+    strip_subscripts,
 )
-from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
-from fedlocal.objective.network.forward import call_model
-from fedlocal.objective.network.writes import Writes, are_identical, strip_subscripts
 from fedlocal.objective.precision import call_in_at_least_float32
-from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
+from fedlocal.objective.randomness.seeding import use_seeded_global_generators
 from fedlocal.utils.torch_private import LightweightDispatchMode, is_mutating_operation
 
 # Limits for a model that writes conditionally: extra calls, and extra calls times parameters.

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.data.lazy.collated import LAST_READ_EXAMPLE, CollatedInputs
+from fedlocal.data.lazy.inputs import LAST_READ_EXAMPLE, CollatedInputs
 from fedlocal.objective.precision import MIXED_RESULTS_MESSAGE, is_precomputed_loss
 from fedlocal.utils.checks import HookError
 from fedlocal.vectors.rng import use_torch_seed_for_other_rngs

@@ -16,21 +16,25 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from fedlocal.objective.checks.dry_run import copy_model_sharing_frozen
 from fedlocal.objective.network.frozen import (
     find_shareable_frozen_parameters,
     is_quantized,
     make_weight_sharing_memo,
     split_into_blocks,
 )
-from fedlocal.objective.network.model import check_model, freeze_parameters, unwrap_compiled
+from fedlocal.objective.network.model import (
+    check_model,
+    copy_model_sharing_frozen,
+    freeze_parameters,
+    unwrap_compiled,
+)
 from fedlocal.objective.network.upcasting import (
     ForwardWrapper,
     UpcastingForward,
     enable_upcasting,
     parse_frozen_dtype,
 )
-from fedlocal.objective.randomness.keyed_random import capture_rng_for_recomputation
+from fedlocal.objective.randomness.seeding import capture_rng_for_recomputation
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

@@ -3,19 +3,30 @@
 Unwrap modules that `torch.compile` has wrapped.
 
 The compiler fails on the tensors of many clients, or takes minutes; a run compiles whole steps.
+
+Evaluate models that keep values between calls in eval mode, such as cached attention biases.
+
+A run evaluates many sets of parameters with one module, so a value that the module derived from one
+set would enter the outputs of the next. Such a model is evaluated on a new copy of its modules in
+every call, which is switched to eval mode once it has the parameters.
+
+Keep Transformers models from replacing their layers with downloaded kernels.
+
+From version 5.27 a loaded model does so by default, for its present device, at each change between
+`train()` and `eval()`. Such kernels are made neither for `torch.vmap` nor for tracing.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from itertools import chain
 from types import FunctionType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from fedlocal.data.arrays import format_dtype
-from fedlocal.objective.checks.dry_run import copy_model_sharing_frozen
 from fedlocal.objective.layout import match_parameter_names
 from fedlocal.objective.network.frozen import (
     count_frozen_bytes,
@@ -26,13 +37,17 @@ from fedlocal.objective.network.frozen import (
     make_weight_sharing_memo,
     split_into_blocks,
 )
-from fedlocal.objective.network.hub_kernels import disable_hub_kernels
 from fedlocal.objective.network.upcasting import UpcastingForward, list_upcast_parameters
+from fedlocal.objective.network.writes import snapshot_python_attributes
 from fedlocal.objective.precision import DTYPES
 from fedlocal.utils.machine.device import has_float64
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.torch_private import has_forward_hook, has_gradient_hook
 from fedlocal.vectors.trees import ParamSpec
+
+if TYPE_CHECKING:
+    pass
+
 
 # Bytes of frozen parameters up to which a run has its own copy, which the caller cannot change.
 _MAX_COPIED_BYTES = 16 << 20
@@ -374,3 +389,120 @@ def is_compiled(module: nn.Module) -> bool:
     The class is recognized by its name, because importing it takes seconds.
     """
     return type(module).__name__ == "OptimizedModule" and hasattr(module, ORIGINAL_MODULE_ATTRIBUTE)
+
+
+def copy_model_sharing_frozen(
+    model: nn.Module,
+    uncopied_tensors: Sequence[Tensor] = (),
+    shared: Iterable[nn.Parameter] | None = None,
+) -> nn.Module:
+    """Deep-copy a model; by default the copy shares the memory of the frozen parameters.
+
+    Args:
+        model: The model.
+        uncopied_tensors: Tensors that the copy references instead of copying them.
+        shared: Parameters whose memory the copy shares; None for the frozen parameters.
+
+    Raises:
+        ValueError: The model cannot be copied.
+    """
+    memo = make_weight_sharing_memo(
+        find_shareable_frozen_parameters(model).values() if shared is None else shared
+    )
+    try:
+        return deepcopy(model, memo | {id(tensor): tensor for tensor in uncopied_tensors})
+    except (RuntimeError, TypeError) as error:
+        name = _find_non_leaf_attribute(model)
+        if name is None:
+            first_line = (str(error).splitlines() or [""])[0]
+            raise ValueError(f"the model cannot be copied: {first_line}") from error
+        raise ValueError(
+            f"the model cannot be copied with the attribute {name}, which was computed from its"
+            " parameters: remove the attribute, or detach it; torch.nn.utils.parametrizations has a"
+            " weight_norm and a spectral_norm that compute the weight in forward"
+        ) from error
+
+
+def _find_non_leaf_attribute(model: nn.Module) -> str | None:
+    """Return the name of a model attribute that is a non-leaf tensor and so breaks `deepcopy`."""
+    found = snapshot_python_attributes(model).items()
+    return next((path for path, one in found if isinstance(one, Tensor) and not one.is_leaf), None)
+
+
+def has_only_builtin_layers(model: nn.Module) -> bool:
+    """Return whether all layers come from torch or fedlocal, and so cache nothing between calls.
+
+    A layer with a forward hook or a replaced `forward` does not count as built in.
+    """
+    return all(
+        type(layer).__module__.startswith(("torch.nn.modules.", "fedlocal.models."))
+        and "forward" not in vars(layer)
+        and not has_forward_hook(layer)
+        for layer in model.modules()
+    )
+
+
+def copy_model_sharing_parameters(model: nn.Module) -> nn.Module:
+    """Return a deep copy of a model that shares the parameters of the original.
+
+    Buffers are copied, because `forward` may write to them. The copy is briefly switched to train
+    mode, which by convention clears caches of eval mode.
+    """
+    memo = {id(parameter): parameter for parameter in model.parameters()}
+    copied = deepcopy(model, memo | make_quantized_memo(model.parameters()))
+    with use_train_mode(copied):
+        return copied
+
+
+@contextmanager
+def use_train_mode(model: nn.Module) -> Iterator[None]:
+    """Put a model into train mode inside the context; restore each layer's mode afterwards.
+
+    Callers replace parameters inside this context: by convention `train()` clears the values that a
+    model has cached in eval mode, and `eval()` may compute them again.
+    """
+    modes = [(layer, layer.training) for layer in model.modules()]
+    was_training = model.training
+    model.train()
+    yield
+    model.train(was_training)
+    for layer, training in modes:
+        layer.training = training
+
+
+def has_custom_train_method(model: nn.Module) -> bool:
+    """Return whether any layer overrides `nn.Module.train`."""
+    return any(type(layer).train is not nn.Module.train for layer in model.modules())
+
+
+def copy_for_one_evaluation(model: nn.Module) -> nn.Module:
+    """Return a fresh copy of a model in eval mode, for a single call with other parameters.
+
+    A model that overrides `train()` enters eval mode only after it has received the parameters, so
+    that whatever it caches is derived from them.
+    """
+    copied = copy_model_sharing_parameters(model)
+    if has_custom_train_method(copied):
+        modes = ExitStack()
+        modes.enter_context(use_train_mode(copied))
+        copied.register_forward_pre_hook(lambda *_: modes.close(), prepend=True)
+    return copied
+
+
+def disable_hub_kernels(model: nn.Module) -> nn.Module:
+    """Stop Transformers models from using kernels downloaded from the Hugging Face Hub.
+
+    Such kernels are not made for `torch.vmap` or tracing. `model` and its submodules are changed in
+    place, and `model` is returned.
+    """
+    modules: list[Any] = [*model.modules()]
+    for module in modules:
+        # A wrapper may forward reads of the attribute to the inner model, but not assignments.
+        if _is_transformers_model(module) and getattr(module, "use_kernels", False):
+            module.use_kernels = False
+    return model
+
+
+def _is_transformers_model(module: nn.Module) -> bool:
+    """Return whether a module is a Hugging Face Transformers model, without importing it."""
+    return any(base.__module__ == "transformers.modeling_utils" for base in type(module).__mro__)

@@ -16,13 +16,10 @@ from math import isclose, isfinite, nan, prod
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.dry_run import (
-    TRIAL_SEED,
-    copy_model_sharing_frozen,
-    suppress_errors_except_oom,
-)
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, suppress_errors_except_oom
+from fedlocal.objective.network.model import copy_model_sharing_frozen
 from fedlocal.objective.precision import call_in_at_least_float32
-from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
+from fedlocal.objective.randomness.seeding import use_seeded_global_generators
 from fedlocal.utils.run_warnings import suppress_warnings
 from fedlocal.vectors.rng import draw_probe_noise, use_global_seed
 

@@ -6,8 +6,9 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from fedlocal.objective.accuracy import get_ignore_index
+from fedlocal.objective.criteria import get_ignore_index
 from fedlocal.objective.metrics import Evaluated
+from fedlocal.objective.scoring.decision import Decision, Scoring
 from fedlocal.objective.scoring.evidence import (
     ScoringEvidence,
     find_candidate_class_axes,
@@ -15,7 +16,6 @@ from fedlocal.objective.scoring.evidence import (
     has_one_output_per_target,
     is_in_unit_range,
 )
-from fedlocal.objective.scoring.settings import Decision, Scoring
 from fedlocal.objective.scoring.tasks import (
     disable_scoring_for_soft_labels,
     has_targets_summing_to_one,

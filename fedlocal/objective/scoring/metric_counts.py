@@ -6,7 +6,6 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.objective.accuracy import select_predictions_and_labels, select_scores_and_labels
 from fedlocal.objective.metrics import (
     F1,
     NO_TARGET_REASON,
@@ -24,6 +23,10 @@ from fedlocal.objective.metrics import (
     check_top_k,
     count_predictions,
     is_in_top_k,
+)
+from fedlocal.objective.scoring.decision import (
+    select_predictions_and_labels,
+    select_scores_and_labels,
 )
 
 _COUNTED = (

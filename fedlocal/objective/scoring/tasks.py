@@ -7,9 +7,9 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from fedlocal.objective.accuracy import get_ignore_index, unwrap_partial
-from fedlocal.objective.class_criteria import Classes
+from fedlocal.objective.criteria import Classes, get_ignore_index, unwrap_partial
 from fedlocal.objective.losses import cross_entropy
+from fedlocal.objective.scoring.decision import Decision, Scoring
 from fedlocal.objective.scoring.evidence import (
     LossProbe,
     ScoringEvidence,
@@ -20,7 +20,6 @@ from fedlocal.objective.scoring.evidence import (
     remove_axis,
     sums_to_one,
 )
-from fedlocal.objective.scoring.settings import Decision, Scoring
 from fedlocal.objective.steps.batch_reader import is_standard_cross_entropy
 
 # Probability of the predicted class in a probe.

@@ -8,8 +8,16 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.func import debug_unwrap, grad_and_value
 
-from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
+from fedlocal.objective.gradients import (
+    Batch,
+    LocalParts,
+    Point,
+    StepGradient,
+    add_l2_gradient,
+    is_torch_func_wrapped,
+)
 from fedlocal.objective.layout import Layout, ModelTensors
 from fedlocal.objective.loss_context import (
     ClientContext,
@@ -19,28 +27,20 @@ from fedlocal.objective.loss_context import (
     OtherModel,
     record_layers,
 )
-from fedlocal.objective.network.attributes import restore_attributes_on_exit
 from fedlocal.objective.network.forward import Task, assemble_model_batch, call_model
 from fedlocal.objective.network.writes import (
     Writes,
     copy_reassigned_parameters,
     guard_attributes,
     guard_constant_tensors,
+    restore_attributes_on_exit,
 )
 from fedlocal.objective.precision import Precision, call_in_at_least_float32
-from fedlocal.objective.randomness.keyed_random import make_seeded_random_context
+from fedlocal.objective.randomness.seeding import make_seeded_random_context
 from fedlocal.objective.steps.batch_reader import Trimming
-from fedlocal.objective.steps.differentiation import (
-    Point,
-    add_l2_gradient,
-    differentiate_by_autograd,
-    differentiate_by_torch_func,
-    is_torch_func_wrapped,
-    is_tracing_placeholder,
-)
 from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
-from fedlocal.utils.torch_private import is_in_func_transform
-from fedlocal.vectors.trees import Tree, is_absent, is_present, leaves, tree_map
+from fedlocal.utils.torch_private import is_fake_tensor, is_in_func_transform
+from fedlocal.vectors.trees import Tree, is_absent, is_present, leaves, tree_map, unflatten_like
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -244,3 +244,64 @@ class BatchLoss:
         # Masks are used only where the loss is known to be the mean over single examples.
         each = torch.vmap(lambda o, t: self.loss(o.unsqueeze(0), t.unsqueeze(0)))(output, targets)
         return torch.where(mask, each, 0.0).sum() / mask.sum()
+
+
+def is_tracing_placeholder(tensor: Tensor) -> bool:
+    """Return whether a tensor is a fake tensor without values, as used while tracing a graph."""
+    inner = debug_unwrap(tensor)
+    return type(inner) is not Tensor and is_fake_tensor(inner)
+
+
+def differentiate_by_torch_func(
+    loss_fn: Callable[..., Any], point: Point, loss_args: Tree
+) -> StepGradient:
+    """Compute a gradient with `torch.func`, which works inside vmap.
+
+    Args:
+        loss_fn: Called as `loss_fn(point, *loss_args)`; returns (value to differentiate, (reported
+            loss, new buffers)).
+        point: The flat shared and personal parameters at which the gradient is taken.
+        loss_args: Further arguments of `loss_fn`, which are not differentiated.
+    """
+
+    def call_flat(at: tuple[Tensor, ...], *others: Tensor) -> tuple[Tensor, tuple[Tensor, Tree]]:
+        return loss_fn(unflatten_like(point, at), *unflatten_like(loss_args, others))
+
+    # The arguments are flat, because torch.func would traverse nested tuples at every call.
+    differentiate = grad_and_value(call_flat, has_aux=True)
+    grads, (_, (loss, buffers)) = differentiate(tuple(leaves(point)), *leaves(loss_args))
+    shared, personal = unflatten_like(point, grads)
+    return StepGradient(shared, personal, loss, buffers)
+
+
+def differentiate_by_autograd(
+    loss_fn: Callable[..., Any], point: Point, loss_args: tuple[Tree, ...]
+) -> StepGradient:
+    """Compute a gradient with `torch.autograd`, which works only outside vmap.
+
+    This is faster than `torch.func`, whose gradients can be differentiated again. Unused parameters
+    get a zero gradient.
+
+    Args:
+        loss_fn: Called as `loss_fn(point, *loss_args)`; returns (value to differentiate, (reported
+            loss, new buffers)).
+        point: The flat shared and personal parameters at which the gradient is taken.
+        loss_args: Further arguments of `loss_fn`, which are not differentiated.
+    """
+    with torch.enable_grad():
+        x, x_personal = point
+        at = (
+            x.detach().requires_grad_(),
+            x_personal if is_absent(x_personal) else x_personal.detach().requires_grad_(),
+        )
+        objective, (loss, buffers) = loss_fn(at, *loss_args)
+        if not objective.requires_grad:
+            shared, personal = tree_map(torch.zeros_like, point)
+            return StepGradient(shared, personal, loss, buffers)
+        grads = torch.autograd.grad(objective, tuple(leaves(at)), allow_unused=True)
+    if grads[0] is None or grads[-1] is None:
+        grads = [
+            torch.zeros_like(t) if g is None else g for g, t in zip(grads, leaves(at), strict=True)
+        ]
+    shared, personal = unflatten_like(point, grads)
+    return StepGradient(shared, personal, loss, buffers)

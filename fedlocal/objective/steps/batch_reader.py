@@ -16,16 +16,25 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.inputs import StreamedInputs, materialize_if_streamed
+from fedlocal.data.lazy.inputs import CollatedInputs, StreamedInputs, materialize_if_streamed
 from fedlocal.data.pixels import Scale
 from fedlocal.data.windows.lazy_windows import LazyWindows
-from fedlocal.objective.accuracy import get_ignore_index
 from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets, NoAugment
-from fedlocal.objective.class_criteria import NLL, TORCH_IGNORE_INDEX, Classes, CrossEntropy
-from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradient
+from fedlocal.objective.criteria import (
+    NLL,
+    TORCH_IGNORE_INDEX,
+    Classes,
+    CrossEntropy,
+    get_ignore_index,
+)
+from fedlocal.objective.gradients import (
+    Batch,
+    Gradients,
+    LocalParts,
+    StepGradient,
+    is_torch_func_wrapped,
+)
 from fedlocal.objective.losses import cross_entropy
-from fedlocal.objective.steps.differentiation import is_torch_func_wrapped
 from fedlocal.objective.steps.micro_batches import (
     MicroBatchSource,
     exceeds_token_read_limit,

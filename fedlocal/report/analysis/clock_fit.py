@@ -10,9 +10,9 @@ import numpy as np
 from scipy.optimize import least_squares, nnls
 
 from fedlocal.report.analysis.clocks import read_ledger
-from fedlocal.report.analysis.series import is_evaluation_metric
+from fedlocal.report.analysis.metrics import is_evaluation_metric
 from fedlocal.report.runs import FinishedRun
-from fedlocal.rounds.client.trace_status import find_last_trace_check_round
+from fedlocal.rounds.client.monitors import find_last_trace_check_round
 from fedlocal.rounds.clock.fitted import (
     PROCESS_NAMES,
     FittedClock,

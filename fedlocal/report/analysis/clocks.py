@@ -19,7 +19,8 @@ from fedlocal.rounds.clock import Clock, RegionClock, read_clock
 from fedlocal.rounds.clock.fitted import read_workload
 from fedlocal.rounds.ledger import Ledger, load_ledger
 from fedlocal.runs.record.record import load_record
-from fedlocal.settings.errors import format_error_line, instantiate_group
+from fedlocal.settings.errors import format_error_line
+from fedlocal.settings.targets import instantiate_group
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.files.checksums import verify_checksum
 from fedlocal.utils.files.reading import check_npz
@@ -281,7 +282,7 @@ def _replace_seconds(run: FinishedRun, seconds: list[Any]) -> FinishedRun:
 def _replay_ledger(run: FinishedRun, changes: Mapping[str, Any]) -> FloatArray:
     """Return a run's simulated seconds after each round, under its changed clock."""
     # It imports torch, which a report without a replay does not need.
-    from fedlocal.runs.results.retimed import replay
+    from fedlocal.runs.results.timing import replay
 
     return replay(read_ledger(run), _build_clock(run, changes), run.summary["seed"])
 

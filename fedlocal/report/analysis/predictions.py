@@ -16,8 +16,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedlocal.migrations.results import are_groups_missing
-from fedlocal.report.analysis.comparable import are_tested_on_held_out_clients
-from fedlocal.report.analysis.series import COSTS, REGION_COSTS, Series, is_evaluation_metric
+from fedlocal.report.analysis.metrics import (
+    COSTS,
+    REGION_COSTS,
+    Series,
+    are_tested_on_held_out_clients,
+    is_evaluation_metric,
+)
 from fedlocal.report.runs import FinishedRun, is_unfinished
 from fedlocal.report.selection.groups import Group, list_runs
 from fedlocal.report.settings import NAME, STRATEGY

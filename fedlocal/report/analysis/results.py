@@ -9,22 +9,20 @@ from typing import NamedTuple
 import numpy as np
 
 from fedlocal.report.analysis.clocks import compute_download_seconds
-from fedlocal.report.analysis.comparable import (
+from fedlocal.report.analysis.metrics import (
+    AXES,
+    NON_METRIC_COLUMNS,
+    Row,
     are_tested_on_held_out_clients,
     choose_accuracy_metric,
+    get_last_value,
     is_main_error,
+    list_final_values,
 )
 from fedlocal.report.analysis.predictions import (
     SCORES,
     compute_prediction_metric,
     list_prediction_metrics,
-)
-from fedlocal.report.analysis.series import (
-    AXES,
-    NON_METRIC_COLUMNS,
-    Row,
-    get_last_value,
-    list_final_values,
 )
 from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.runs import FinishedRun, add_to_summary, list_logged_values, read_cost_budget

@@ -5,7 +5,7 @@ from math import isfinite
 from pathlib import Path
 from statistics import fmean
 
-from fedlocal.report.analysis.comparable import HIDDEN_METRICS
+from fedlocal.report.analysis.metrics import HIDDEN_METRICS, get_last_value, list_final_values
 from fedlocal.report.analysis.results import (
     Target,
     explain_unknown_direction,
@@ -14,7 +14,6 @@ from fedlocal.report.analysis.results import (
     has_ended_far_from_budget,
     has_stopped_at_target,
 )
-from fedlocal.report.analysis.series import get_last_value, list_final_values
 from fedlocal.report.choices import Choice, Criterion, Trial, load_tuning_record
 from fedlocal.report.runs import FinishedRun, list_logged_values
 from fedlocal.report.selection.groups import Caveat, Group, list_runs, list_settings

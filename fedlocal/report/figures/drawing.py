@@ -8,14 +8,18 @@ from pathlib import Path
 from textwrap import wrap
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-from fedlocal.report.figures.layout import Plot, PlotLayout, lay_out_plot, list_points, style_plot
-from fedlocal.report.figures.styles import (
+from fedlocal.report.figures.layout import (
     COLORS,
     DASHES,
     DEFAULT_FIGURE_OPTIONS,
     FigureOptions,
     FigureStyles,
     LineStyle,
+    Plot,
+    PlotLayout,
+    lay_out_plot,
+    list_points,
+    style_plot,
 )
 from fedlocal.utils.text import escape_control_characters, escape_matplotlib
 

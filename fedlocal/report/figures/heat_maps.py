@@ -5,9 +5,8 @@ from math import ceil, isfinite, isnan, nan
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal.report.analysis.comparable import choose_accuracy_metric
+from fedlocal.report.analysis.metrics import choose_accuracy_metric, get_final_metric
 from fedlocal.report.analysis.results import get_metric_direction
-from fedlocal.report.analysis.series import get_final_metric
 from fedlocal.report.figures.drawing import save_png, wrap_label
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.selection.columns import find_per_method_keys

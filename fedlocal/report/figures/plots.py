@@ -10,10 +10,20 @@ from pathlib import Path
 import numpy as np
 
 from fedlocal.report.analysis.clocks import describe_time_source
-from fedlocal.report.analysis.comparable import (
+from fedlocal.report.analysis.metrics import (
+    ALL_AXES,
+    AXES,
+    COSTS,
+    REGION_COSTS,
+    Series,
     choose_accuracy_metric,
+    compute_learning_curve,
+    describe_seeds_and_folds,
     is_hidden_metric,
     is_main_error,
+    list_costs,
+    list_final_values,
+    list_logged_metrics,
 )
 from fedlocal.report.analysis.predictions import (
     CLIENT,
@@ -22,18 +32,6 @@ from fedlocal.report.analysis.predictions import (
     split_groups_by_test_client,
 )
 from fedlocal.report.analysis.results import Measure, Results, has_missed_goal
-from fedlocal.report.analysis.series import (
-    ALL_AXES,
-    AXES,
-    COSTS,
-    REGION_COSTS,
-    Series,
-    compute_learning_curve,
-    describe_seeds_and_folds,
-    list_costs,
-    list_final_values,
-    list_logged_metrics,
-)
 from fedlocal.report.figures.drawing import (
     WIDE_INCHES,
     draw_panels,
@@ -41,12 +39,14 @@ from fedlocal.report.figures.drawing import (
     render_grid,
     save_png,
 )
-from fedlocal.report.figures.layout import Curve, Plot, lay_out_plot
-from fedlocal.report.figures.styles import (
+from fedlocal.report.figures.layout import (
     DEFAULT_FIGURE_OPTIONS,
     MAX_LINES,
+    Curve,
     FigureOptions,
+    Plot,
     assign_line_styles,
+    lay_out_plot,
 )
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.selection.columns import find_per_method_keys

@@ -26,9 +26,9 @@ from fedlocal.runs.record.record import (
     join_differences,
 )
 from fedlocal.runs.warnings_file import read_warnings
-from fedlocal.settings.target_lookup import working_directory_on_sys_path
+from fedlocal.settings.user_modules import working_directory_on_sys_path
 from fedlocal.utils.files.run_layout import ORIGIN, WARNINGS
-from fedlocal.utils.files.writing import uses_differential_privacy
+from fedlocal.utils.flat_config import uses_differential_privacy
 from fedlocal.utils.run_warnings import LOG_CATEGORY
 from fedlocal.utils.text import format_count
 

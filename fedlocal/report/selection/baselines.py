@@ -12,15 +12,14 @@ import yaml
 from fedlocal.report.runs import FinishedRun, add_to_summary
 from fedlocal.report.selection.groups import Group
 from fedlocal.report.settings import NAME, STRATEGY, format_setting_value, get_root_key, group_rows
-from fedlocal.settings.clock_units import PARSERS, convert_clock_value
-from fedlocal.settings.key_roles import (
+from fedlocal.settings.known_keys import (
     ALGORITHM_KEYS,
     BASELINES,
     LENGTH_KEYS,
     MATCHED_JOBS,
     SCHEDULE_KEYS,
 )
-from fedlocal.settings.overrides import is_under_any_key
+from fedlocal.settings.overrides import PARSERS, convert_clock_value, is_under_any_key
 from fedlocal.settings.per_strategy import PER_STRATEGY
 from fedlocal.utils.checks import did_you_mean
 

@@ -37,7 +37,7 @@ from fedlocal.report.settings import (
     is_determined,
     list_varied_keys,
 )
-from fedlocal.settings.key_roles import Role, has_role, list_keys
+from fedlocal.settings.known_keys import Role, has_role, list_keys
 from fedlocal.settings.per_strategy import PER_STRATEGY, parse_strategy_setting
 
 FOLD = "dataset.fold"

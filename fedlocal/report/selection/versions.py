@@ -28,7 +28,7 @@ from fedlocal.report.settings import (
     group_rows,
 )
 from fedlocal.runs.record.record import ATTRIBUTE_PREFIX, VARIABLE_PREFIX, RunRecord, load_record
-from fedlocal.settings.schedule_horizon import BY_STEPS_KEY
+from fedlocal.settings.known_keys import BY_STEPS_KEY
 
 type Records = Mapping[Path, RunRecord]
 

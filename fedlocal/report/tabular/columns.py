@@ -4,9 +4,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from math import floor, isfinite, isnan, log10, nan
 
-from fedlocal.report.analysis.comparable import choose_accuracy_metric
+from fedlocal.report.analysis.metrics import BYTE_COSTS, REGION_COSTS, choose_accuracy_metric
 from fedlocal.report.analysis.results import Measure, Results
-from fedlocal.report.analysis.series import BYTE_COSTS, REGION_COSTS
 from fedlocal.report.analysis.uncertainty import MetricSample, is_indistinguishable
 from fedlocal.report.names import DisplayNames
 from fedlocal.report.selection.groups import Caveat

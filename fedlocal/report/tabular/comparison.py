@@ -5,10 +5,10 @@ from math import isfinite, isnan, nan
 from typing import NamedTuple
 
 from fedlocal.report.analysis import uncertainty
+from fedlocal.report.analysis.metrics import Row
 from fedlocal.report.analysis.results import Measure, Results, get_metric_direction
-from fedlocal.report.analysis.series import Row
 from fedlocal.report.names import DisplayNames
-from fedlocal.report.notes.keys import note_repeated_groups
+from fedlocal.report.notes.protocols import note_repeated_groups
 from fedlocal.report.selection.columns import ComparisonKeys
 from fedlocal.report.selection.groups import Caveat, Group, list_settings
 from fedlocal.report.settings import Settings, count_combinations

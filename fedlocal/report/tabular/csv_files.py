@@ -9,16 +9,16 @@ from typing import Any
 import numpy as np
 
 from fedlocal.report.analysis.clocks import compute_download_seconds
-from fedlocal.report.analysis.comparable import choose_accuracy_metric
-from fedlocal.report.analysis.results import TARGET_COSTS, Target
-from fedlocal.report.analysis.series import (
+from fedlocal.report.analysis.metrics import (
     AXES,
     BYTE_COSTS,
     REGION_COSTS,
     Row,
+    choose_accuracy_metric,
     get_final_metric,
     is_evaluation_metric,
 )
+from fedlocal.report.analysis.results import TARGET_COSTS, Target
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.columns import list_stated_keys
 from fedlocal.report.selection.groups import Caveat, Group, list_runs

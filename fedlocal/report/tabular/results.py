@@ -1,4 +1,4 @@
-"""The tables of a report's results: of runs, groups, costs and clients, and those for a paper."""
+"""The tables of a report's runs, groups, costs, clients and chosen values, and of a paper."""
 
 from collections.abc import Container, Sequence
 from dataclasses import replace
@@ -6,6 +6,12 @@ from math import inf, isnan
 from typing import NamedTuple
 
 from fedlocal.report.analysis.clocks import describe_downloads
+from fedlocal.report.analysis.metrics import (
+    Row,
+    describe_seeds_and_folds,
+    get_final_metric,
+    list_costs,
+)
 from fedlocal.report.analysis.predictions import (
     CLIENT,
     SCORES,
@@ -21,21 +27,18 @@ from fedlocal.report.analysis.results import (
     has_stopped_at_target,
     summarize_cost,
 )
-from fedlocal.report.analysis.series import (
-    Row,
-    describe_seeds_and_folds,
-    get_final_metric,
-    list_costs,
-)
+from fedlocal.report.analysis.tuning import collect_choice_caveats, is_test_metric, list_criteria
+from fedlocal.report.choices import Choice, Criterion, Trial
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
-from fedlocal.report.notes.keys import note_implied_keys, note_repeated_groups
+from fedlocal.report.notes.protocols import note_implied_keys, note_repeated_groups
+from fedlocal.report.notes.runs import is_private_run
 from fedlocal.report.report import Report
 from fedlocal.report.selection.columns import (
     ComparisonKeys,
     list_varied_keys_without_name,
     split_comparison_keys,
 )
-from fedlocal.report.selection.groups import Group, list_runs, list_settings
+from fedlocal.report.selection.groups import Caveat, Group, list_runs, list_settings
 from fedlocal.report.settings import (
     SCHEDULED_FOR,
     Settings,
@@ -43,13 +46,13 @@ from fedlocal.report.settings import (
     group_rows,
     list_varied_keys,
 )
-from fedlocal.report.tabular.chosen_values import describe_tuning
 from fedlocal.report.tabular.columns import (
     UNITS,
     build_result_column,
     build_setting_columns,
     choose_measure_unit,
     explain_deviations,
+    format_number,
     rank_cells,
 )
 from fedlocal.report.tabular.comparison import (
@@ -57,8 +60,13 @@ from fedlocal.report.tabular.comparison import (
     compare_methods,
     tabulate_comparisons,
 )
-from fedlocal.report.tabular.csv_files import format_seeds, list_result_columns
-from fedlocal.report.tabular.table import Cell, Column, Table, list_breaks
+from fedlocal.report.tabular.csv_files import (
+    CAVEATS,
+    format_caveat_names,
+    format_seeds,
+    list_result_columns,
+)
+from fedlocal.report.tabular.table import Cell, Column, Table, build_cell, list_breaks
 from fedlocal.utils.checks import did_you_mean
 
 UNRANKED_COLUMNS = ("round", "local_steps", "tokens", "wall_seconds", "lr", "period")
@@ -368,3 +376,89 @@ def _explain_table(
     if any(cost.name == "seconds" for cost in costs):
         notes += describe_downloads(list_runs(results.groups))
     return notes + note_repeated_groups(results.groups, names)
+
+
+def build_chosen_table(report: Report, with_candidates: bool = True) -> Table:
+    """Build a table with a row for each choice of a tuned report."""
+    names = report.names
+    rows = [group.settings for group in report.groups for _ in group.choices]
+    choices = [choice for group in report.groups for choice in group.choices]
+
+    def build_value_cell(key: str, choice: Choice) -> Cell:
+        of_other_keys = set() if key in choice.edge_keys else {Caveat.GRID_EDGE}
+        value = names.format_value(key, choice.best.values.get(key, ""))
+        return build_cell(value, collect_choice_caveats(choice) - of_other_keys)
+
+    keys = [*dict.fromkeys(key for choice in choices for key in choice.best.values)]
+    columns = [
+        Column(heading, [build_value_cell(key, choice) for choice in choices])
+        for key, heading in names.format_keys(keys).items()
+    ]
+    if with_candidates:
+        tried = (_describe_trials(choice, names) for choice in choices)
+        columns.append(Column.from_texts("candidates", tried))
+    settings = build_setting_columns(rows, list_varied_keys(rows), names)
+    table = Table([*settings, *columns[:-1]], columns[-1:], describe_tuning(report))
+    return table.add_notes(table.explain_marks())
+
+
+def tabulate_candidates(groups: list[Group]) -> list[Row]:
+    """Return the rows of chosen_values.csv, one for each candidate."""
+    rows = list[Row]()
+    for group, choice in ((one, choice) for one in groups for choice in one.choices):
+        best = choice.best
+        caveats = format_caveat_names(collect_choice_caveats(choice))
+        metric = choice.criterion and choice.criterion.metric
+        for trial in choice.trials:
+            row = group.settings | trial.values | {"chosen": trial is best, "metric": metric}
+            row |= {"score": trial.score, "seconds_to_target": trial.seconds}
+            rows.append(row | {"diverged_runs": trial.diverged, CAVEATS: caveats * (trial is best)})
+    return rows
+
+
+def describe_tuning(report: Report) -> list[str]:
+    """Return the notes that say how the values of a table were chosen, if any were."""
+    names = report.names
+    criteria = list_criteria(report.groups)
+    if not criteria:
+        return []
+
+    def describe(criterion: Criterion) -> str:
+        metric = names.format_metric(criterion.metric)
+        if criterion.target is None:
+            return f"the best {metric}"
+        level = names.format_metric_value(criterion.metric, criterion.target)
+        return f"the shortest time to a {metric} of {level}"
+
+    keys = " and ".join(names.format_keys(report.tuned_keys).values())
+    seeds = " on other seeds" * report.has_tuning_runs
+    notes = [f"Each result uses the {keys} with {', or '.join(map(describe, criteria))}{seeds}."]
+    if not all(choice.criterion for group in report.groups for choice in group.choices):
+        notes.append("Some results had only one candidate, and are not tuned.")
+    if not report.has_tuning_runs and any(is_test_metric(one.metric) for one in criteria):
+        notes.append("This selection used test examples, so the results are optimistically biased.")
+    uses_times = any(one.target is not None for one in criteria)
+    if report.options.clock and report.has_tuning_runs and uses_times:
+        notes.append("The tuning runs keep the times of the sweep's own clock.")
+    if report.has_tuning_runs and any(map(is_private_run, report.runs)):
+        notes.append("No epsilon includes the privacy cost of the tuning runs.")
+    return notes
+
+
+def _describe_trials(choice: Choice, names: DisplayNames) -> str:
+    """Return a text such as "0.1: 0.91; 0.3: diverged"."""
+    if (criterion := choice.criterion) is None:
+        return "only one"
+
+    def describe(trial: Trial) -> str:
+        if trial.diverged or trial.score is None:
+            return "diverged"
+        if trial.seconds is not None:
+            return f"{format_number(trial.seconds)} s"
+        score = format_number(trial.score * names.get_display_factor(criterion.metric))
+        return score if criterion.target is None else f"missed at {score}"
+
+    return "; ".join(
+        f"{', '.join(value or 'none' for value in one.values.values())}: {describe(one)}"
+        for one in choice.trials
+    )

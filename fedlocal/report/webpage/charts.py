@@ -10,10 +10,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from fedlocal.data.loaders.text.stored_vocabulary import read_vocabulary
+from fedlocal.data.metadata import read_vocabulary
 from fedlocal.data.tables.preparation import read_table_preprocessing
-from fedlocal.report.figures.layout import PlotLayout, PlotLine
-from fedlocal.report.figures.styles import FigureStyles, LineStyle
+from fedlocal.report.figures.layout import FigureStyles, LineStyle, PlotLayout, PlotLine
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.groups import Group
 from fedlocal.report.settings import build_labels_from_settings, get_root_key

@@ -8,9 +8,13 @@ from math import isnan
 from pathlib import Path
 from typing import Any
 
-from fedlocal.report.analysis.comparable import choose_accuracy_metric
+from fedlocal.report.analysis.metrics import (
+    AXES,
+    COSTS,
+    choose_accuracy_metric,
+    list_logged_metrics,
+)
 from fedlocal.report.analysis.results import TARGET_COSTS, Measure, choose_target_accuracy
-from fedlocal.report.analysis.series import AXES, COSTS, list_logged_metrics
 from fedlocal.report.figures.drawing import WIDE_INCHES, draw_plot
 from fedlocal.report.figures.heat_maps import (
     HeatMap,
@@ -19,17 +23,20 @@ from fedlocal.report.figures.heat_maps import (
     choose_text_color,
     explain_heat_marks,
 )
-from fedlocal.report.figures.layout import lay_out_plot
+from fedlocal.report.figures.layout import assign_line_styles, lay_out_plot
 from fedlocal.report.figures.plots import build_metric_plot
-from fedlocal.report.figures.styles import assign_line_styles
 from fedlocal.report.notes.runs import note_grown_losses
 from fedlocal.report.ranking import build_answer, build_target_plot
 from fedlocal.report.report import Report
 from fedlocal.report.selection.groups import list_settings
 from fedlocal.report.settings import count_combinations
-from fedlocal.report.tabular.chosen_values import build_chosen_table
 from fedlocal.report.tabular.published import build_published_table
-from fedlocal.report.tabular.results import build_cost_table, build_group_table, build_run_table
+from fedlocal.report.tabular.results import (
+    build_chosen_table,
+    build_cost_table,
+    build_group_table,
+    build_run_table,
+)
 from fedlocal.report.tabular.table import Cell, Table, to_html
 from fedlocal.report.webpage.charts import (
     Chart,

@@ -8,8 +8,16 @@ from fedlocal.rounds.attacks.base import (
     UpdateAttack,
     no_attack,
 )
-from fedlocal.rounds.attacks.examples import Backdoor, LabelFlip
-from fedlocal.rounds.attacks.updates import ALIE, IPM, Gaussian, Mimic, MinMax, SignFlip
+from fedlocal.rounds.attacks.poisoning import (
+    ALIE,
+    IPM,
+    Backdoor,
+    Gaussian,
+    LabelFlip,
+    Mimic,
+    MinMax,
+    SignFlip,
+)
 
 __all__ = [
     "ALIE",

@@ -19,8 +19,8 @@ from torch import Tensor
 from fedlocal.objective.gradients import NO_PARTS, Batch, Gradients, LocalParts
 from fedlocal.objective.loss_context import ClientContext
 from fedlocal.objective.precision import widen_to_float32
-from fedlocal.rounds.client.component_watch import MutationMonitor
 from fedlocal.rounds.client.local_step import LocalStep, compute_full_gradient, compute_full_loss
+from fedlocal.rounds.client.monitors import MutationMonitor
 from fedlocal.rounds.run_state import (
     Broadcast,
     ClientState,
@@ -34,10 +34,10 @@ from fedlocal.rounds.run_state import (
     Upload,
 )
 from fedlocal.slots import Companion, Correction, InnerOptimiser, Mixing, Strategy
-from fedlocal.slots.capabilities import KeepsLocalModel, LocalRound, RunsOnClients
 from fedlocal.slots.compress.shifted import bind_uplink_control
 from fedlocal.slots.correction.chain import compute_effective_correction_lrs
 from fedlocal.slots.inner.base import Buffered
+from fedlocal.slots.mixing.base import KeepsLocalModel, LocalRound, RunsOnClients
 from fedlocal.vectors.running_sums import is_too_large_to_stack
 from fedlocal.vectors.trees import (
     ParamSpec,

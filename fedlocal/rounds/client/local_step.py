@@ -10,7 +10,7 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradient
 from fedlocal.objective.precision import widen_to_float32
-from fedlocal.rounds.client.component_watch import MutationMonitor
+from fedlocal.rounds.client.monitors import MutationMonitor
 from fedlocal.rounds.run_state import (
     CompanionState,
     LocalState,

@@ -25,9 +25,8 @@ from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.steps.private_gradients import SiteGradients
 from fedlocal.rounds.clock.clock import Trace
 from fedlocal.rounds.extensions.base import collect_round_hooks
-from fedlocal.rounds.interfaces import CohortWork, argsort_by_most_steps
+from fedlocal.rounds.interfaces import CohortWork, RoundSetup, argsort_by_most_steps
 from fedlocal.rounds.messages.formats import draw_compression_randomness
-from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.run_state import Broadcast, ClientState, RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation, find_lr_schedule_round
 from fedlocal.slots.capabilities import DrawsEpochs, ScalesSteps

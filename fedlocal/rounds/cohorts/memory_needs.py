@@ -22,10 +22,9 @@ from fedlocal.rounds.extensions.order import (
 )
 from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.extensions.server_training import ServerTraining
-from fedlocal.rounds.interfaces import GroupRunner
+from fedlocal.rounds.interfaces import GroupRunner, RoundSetup
 from fedlocal.rounds.ranks.population import RankPopulation
-from fedlocal.rounds.round_setup import RoundSetup, can_deduplicate_region_models
-from fedlocal.rounds.run_state import ServerState
+from fedlocal.rounds.run_state import ServerState, can_deduplicate_region_models
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Correction, InnerOptimiser, Mixing, Round, Strategy
 from fedlocal.slots.capabilities import Delegates, ForwardsUpdates, ReadsClippedSum, ReadsSums

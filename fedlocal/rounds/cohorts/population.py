@@ -37,8 +37,7 @@ from fedlocal.rounds.evaluations.evaluated_model import (
     plan_evaluation,
 )
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.round_info import build_start_models
-from fedlocal.rounds.round_setup import RoundSetup
+from fedlocal.rounds.interfaces import RoundSetup
 from fedlocal.rounds.run_state import (
     Answers,
     Broadcast,
@@ -50,6 +49,7 @@ from fedlocal.rounds.run_state import (
     Upload,
     select_global_models,
 )
+from fedlocal.rounds.server import build_start_models
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import BatchGradient, LearnsOnReceipt

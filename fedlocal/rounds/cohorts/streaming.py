@@ -39,14 +39,12 @@ from fedlocal.rounds.cohorts.population import (
     build_broadcast_receivers,
 )
 from fedlocal.rounds.extensions.base import Outcome
-from fedlocal.rounds.interfaces import CohortWork, GroupRunner, argsort_by_most_steps
+from fedlocal.rounds.interfaces import CohortWork, GroupRunner, RoundSetup, argsort_by_most_steps
 from fedlocal.rounds.messages.formats import SummedMessages, has_finite_auxiliary_values
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.ranks.population import PreviousSums, RankPopulation
-from fedlocal.rounds.round_info import build_round_info, reweight_by_target_counts
-from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.run_state import Answers, ClientState, RoundPlan, RunState, Upload
-from fedlocal.rounds.server import ReceivedUpdates
+from fedlocal.rounds.server import ReceivedUpdates, build_round_info, reweight_by_target_counts
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Round
 from fedlocal.slots.compress.base import Dense

@@ -13,20 +13,16 @@ from torch import Tensor, nn
 
 from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.objective import Objective
-from fedlocal.objective.accuracy import AccuracyCounts, convert_targets_to_labels
-from fedlocal.objective.class_criteria import TORCH_IGNORE_INDEX, CrossEntropy
+from fedlocal.objective.criteria import TORCH_IGNORE_INDEX, CrossEntropy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import ModelTensors
 from fedlocal.objective.metrics import AUROC, Evaluated
-from fedlocal.objective.network.evaluation_state import (
-    copy_model_sharing_parameters,
-    use_train_mode,
-)
 from fedlocal.objective.network.forward import Task, take_scalar_loss
+from fedlocal.objective.network.model import copy_model_sharing_parameters, use_train_mode
 from fedlocal.objective.precision import call_in_at_least_float32
+from fedlocal.objective.scoring.decision import AccuracyCounts, Decision, convert_targets_to_labels
 from fedlocal.objective.scoring.inference import prepare_outputs_for_metrics
 from fedlocal.objective.scoring.metric_counts import MetricCounts, can_compute_from_counts
-from fedlocal.objective.scoring.settings import Decision
 from fedlocal.objective.steps.batch_reader import is_mean_over_tokens, is_standard_cross_entropy
 from fedlocal.rounds.evaluations.extra_metrics import (
     NO_METRICS,

@@ -15,8 +15,7 @@ from fedlocal.rounds.evaluations.columns import (
     get_declared_directions,
 )
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
-from fedlocal.rounds.evaluations.model_outputs import has_perplexity
-from fedlocal.rounds.evaluations.scoring import ClientScore
+from fedlocal.rounds.evaluations.scoring import ClientScore, has_perplexity
 from fedlocal.rounds.simulation import Simulation
 
 Columns = dict[str, float | None]

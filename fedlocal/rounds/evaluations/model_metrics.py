@@ -12,7 +12,6 @@ from fedlocal.data.lazy.sources import needs_per_dataset_batches
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import ModelTensors
-from fedlocal.objective.network.evaluation_state import use_train_mode
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import (
     clone_shared_frozen_parameters,
@@ -20,7 +19,8 @@ from fedlocal.objective.network.frozen import (
     copy_sharing_frozen,
     find_changed_frozen_parameter,
 )
-from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
+from fedlocal.objective.network.model import use_train_mode
+from fedlocal.objective.randomness.seeding import use_seeded_global_generators
 from fedlocal.rounds.evaluations.batch_scores import to_example_set
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
 from fedlocal.rounds.evaluations.model_outputs import (

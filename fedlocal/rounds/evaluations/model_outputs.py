@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from math import exp, inf, nan
+from math import nan
 from typing import Any
 from weakref import WeakSet
 
@@ -34,11 +34,11 @@ from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
 from fedlocal.objective.checks.rowwise_check import ROWWISE_SUBJECT, SMALL_BATCH, restore_batch_axis
 from fedlocal.objective.checks.tolerances import are_close, are_within_rounding
-from fedlocal.objective.class_criteria import CrossEntropy
+from fedlocal.objective.criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import copy_sharing_frozen
+from fedlocal.objective.network.model import has_only_builtin_layers
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.scoring.metric_counts import can_compute_from_counts
 from fedlocal.objective.steps.batch_reader import is_mean_over_tokens
@@ -279,21 +279,6 @@ def warn_of_ignored_batch_size(warn_once_key: object, batch_size: int) -> None:
         " give the set as a DataLoader",
         batch_size,
     )
-
-
-def has_perplexity(objective: Objective) -> bool:
-    """Return whether perplexity is defined: the loss is a mean token negative log-likelihood."""
-    return is_token_nll_loss(objective.loss, objective.sample_targets)
-
-
-def compute_perplexity(loss: float) -> float:
-    """Return exp(loss), which may be infinite."""
-    return inf if loss > 709 else exp(loss)
-
-
-def is_token_nll_loss(loss: Any, y: Tensor) -> bool:
-    """Return whether a loss is the mean negative log-likelihood of the tokens of sequences."""
-    return y.dim() == 2 and is_mean_over_tokens(loss, y) and not getattr(loss, "label_smoothing", 0)
 
 
 def can_accumulate_scores(objective: Objective, metrics: CustomMetrics) -> bool:

@@ -4,8 +4,8 @@ from array import array
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain
-from math import isnan, nan
-from typing import NamedTuple
+from math import exp, inf, isnan, nan
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -15,13 +15,13 @@ from torch import Tensor
 from fedlocal.data.lazy.sources import needs_per_dataset_batches, split_into_eval_batches
 from fedlocal.data.windows.lazy_windows import LazyWindows, select_rows_keeping_lazy
 from fedlocal.objective import Objective
-from fedlocal.objective.accuracy import AccuracyCounts, count_correct
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metrics import R2, Evaluated
 from fedlocal.objective.precision import call_in_at_least_float32
+from fedlocal.objective.scoring.decision import AccuracyCounts, count_correct
 from fedlocal.objective.scoring.inference import prepare_outputs_for_metrics
 from fedlocal.objective.scoring.metric_counts import MetricCounts
-from fedlocal.objective.steps.batch_reader import compute_target_weights
+from fedlocal.objective.steps.batch_reader import compute_target_weights, is_mean_over_tokens
 from fedlocal.rounds.evaluations.extra_metrics import (
     NO_METRICS,
     CustomMetrics,
@@ -34,9 +34,7 @@ from fedlocal.rounds.evaluations.model_outputs import (
     can_accumulate_scores,
     choose_scoring_chunk_size,
     compute_model_outputs,
-    compute_perplexity,
     create_evaluation_rng_key,
-    is_token_nll_loss,
 )
 from fedlocal.utils.arrays import Rows
 from fedlocal.utils.checks import check_integer, check_number
@@ -389,3 +387,18 @@ def score_predictions(
         **metrics.compute(evaluated, error_label),
     }
     return values, count
+
+
+def has_perplexity(objective: Objective) -> bool:
+    """Return whether perplexity is defined: the loss is a mean token negative log-likelihood."""
+    return is_token_nll_loss(objective.loss, objective.sample_targets)
+
+
+def compute_perplexity(loss: float) -> float:
+    """Return exp(loss), which may be infinite."""
+    return inf if loss > 709 else exp(loss)
+
+
+def is_token_nll_loss(loss: Any, y: Tensor) -> bool:
+    """Return whether a loss is the mean negative log-likelihood of the tokens of sequences."""
+    return y.dim() == 2 and is_mean_over_tokens(loss, y) and not getattr(loss, "label_smoothing", 0)

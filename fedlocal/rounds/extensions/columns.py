@@ -22,9 +22,8 @@ from fedlocal.rounds.evaluations.evaluated_model import (
     select_honest_rows,
 )
 from fedlocal.rounds.extensions.base import Extension, Outcome
-from fedlocal.rounds.round_info import get_round_staleness
 from fedlocal.rounds.run_state import RoundPlan, RunState
-from fedlocal.rounds.server import ReceivedUpdates
+from fedlocal.rounds.server import ReceivedUpdates, get_round_staleness
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.vectors.lengths import l2_norm

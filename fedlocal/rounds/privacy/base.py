@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from fedlocal.rounds.privacy.accounting import Account, Cohorts, calibrate_noise
+from fedlocal.rounds.privacy_accounting import Account, Cohorts, calibrate_noise
 from fedlocal.slots import Strategy
 from fedlocal.slots.sampling import Sampling
 from fedlocal.utils.arrays import IntArray

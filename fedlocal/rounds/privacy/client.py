@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 import numpy as np
 
 from fedlocal.rounds.extensions.availability import Availability, get_availability
-from fedlocal.rounds.privacy.accounting import (
+from fedlocal.rounds.privacy.base import (
+    RELEASE_DESCRIPTION,
+    GaussianNoise,
+    PrivateMethod,
+    ReleaseCounter,
+    is_unmodified_sampler,
+)
+from fedlocal.rounds.privacy.checks import check_client_dp_strategy, check_no_unaccounted_leaks
+from fedlocal.rounds.privacy_accounting import (
     ZERO_OUT_RELATION,
     Cohorts,
     CohortsOfOneSize,
@@ -19,14 +27,6 @@ from fedlocal.rounds.privacy.accounting import (
     check_accountant_installed,
     compute_gaussian_epsilon,
 )
-from fedlocal.rounds.privacy.base import (
-    RELEASE_DESCRIPTION,
-    GaussianNoise,
-    PrivateMethod,
-    ReleaseCounter,
-    is_unmodified_sampler,
-)
-from fedlocal.rounds.privacy.checks import check_client_dp_strategy, check_no_unaccounted_leaks
 from fedlocal.slots import Strategy
 from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, PrivateMean, TreeMean
 from fedlocal.slots.sampling import (

@@ -1,35 +1,16 @@
 """`privacy=example` (DP-SGD): add noise to clipped per-example gradients in each local step."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
-from math import ceil, inf
-from typing import TYPE_CHECKING, Any, ClassVar
+from functools import cache, cached_property
+from math import inf
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
-import torch
-from torch import Tensor
 
-from fedlocal.data.target_check import iterate_target_blocks
-from fedlocal.objective.checks.dry_run import (
-    compute_forward_check_batch_limit,
-    run_check_or_skip_on_oom,
-    translate_user_errors,
-)
-from fedlocal.objective.checks.rowwise_check import is_mean_over_examples
-from fedlocal.objective.layout import BATCH_NORMS
-from fedlocal.objective.loss_context import get_loss_name
 from fedlocal.objective.steps.private_gradients import PrivateGradients
 from fedlocal.rounds.extensions.availability import Availability, get_availability
 from fedlocal.rounds.extensions.server_training import ServerTraining
-from fedlocal.rounds.privacy.accounting import (
-    PLD_ACCOUNTANT,
-    Account,
-    Cohorts,
-    EpsilonCurve,
-    PoissonCohorts,
-    check_accountant_installed,
-)
 from fedlocal.rounds.privacy.base import (
     RELEASE_DESCRIPTION,
     GaussianNoise,
@@ -41,8 +22,18 @@ from fedlocal.rounds.privacy.checks import (
     check_no_gradient_or_loss_readers,
     check_no_stopping_on_client_data,
     check_one_gradient_per_step,
+    check_per_example_gradients,
 )
-from fedlocal.rounds.privacy.sites import SiteAccount
+from fedlocal.rounds.privacy_accounting import (
+    PLD_ACCOUNTANT,
+    Account,
+    Cohorts,
+    EpsilonCurve,
+    PoissonCohorts,
+    calibrate_noise,
+    check_accountant_installed,
+    compute_epsilon_curve,
+)
 from fedlocal.slots import Strategy
 from fedlocal.slots.mixing import FLTrust
 from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
@@ -57,9 +48,6 @@ log = get_logger(__name__)
 
 # Samplings whose cohorts follow from the round alone, where all clients are available.
 PREDICTABLE_SAMPLINGS = UniformSampling, PoissonSampling, RoundRobin, Fixed
-
-# Number of different targets, and of other examples, on which a loss is tried.
-NUM_PROBE_ROWS = 64
 
 
 @dataclass(frozen=True, eq=False)
@@ -288,108 +276,116 @@ def _create_site_accountant(
     )
 
 
-def check_per_example_gradients(sim: Simulation) -> None:
-    """Raise ValueError if the model, loss or data do not allow per-example gradients."""
-    objective = sim.objective
-    clients = sim.clients
-    remedy = "use GroupNorm in place of BatchNorm, or model.buffers=frozen"
-    if names := objective.layout.buffers.names:
-        raise ValueError(
-            f"the model updates buffers such as {names[0]} in its forward pass. Buffers get no"
-            f" noise, so they would leak information about a client's examples; {remedy}"
-        )
-    has_batch_norm = any(
-        isinstance(part, BATCH_NORMS) and part.training for part in objective.model.modules()
-    )
-    _, is_random_in_eval = objective.random
-    # Random outputs cannot show whether examples depend on each other.
-    if has_batch_norm or not (objective.rowwise or is_random_in_eval):
-        raise ValueError(
-            f"the model's output for one example depends on other examples of the batch; {remedy}"
-        )
-    if objective.sequential_reason:
-        raise ValueError(
-            f"privacy=example needs keyed random numbers, and {objective.sequential_reason}"
-        )
-    if objective.in_context is not None:
-        raise ValueError(
-            f"loss={get_loss_name(objective.in_context)} reads more of its client than one"
-            " example, which privacy=example does not account for; use a loss of output and target"
-            " alone, or privacy=client"
-        )
-    if not is_mean_over_examples(objective.loss, objective.y):
-        rows = _select_diverse_rows(objective.y)
-        subject = "that the loss is a mean over examples, as privacy=example assumes"
-        run_check_or_skip_on_oom(
-            subject, partial(_check_loss_is_per_example, sim, rows), len(rows), least=2
-        )
-    if clients.sizes.sum() != np.count_nonzero(clients.held_mask):
-        raise ValueError(
-            "some examples occur several times, in one client or in several, but privacy=example"
-            " accounts for one occurrence; use a partition without redundancy"
-        )
+class SiteNoise(NamedTuple):
+    """The DP-SGD parameters of one site (a remote client with its own data).
 
-
-def _check_loss_is_per_example(sim: Simulation, rows: Tensor, count: int) -> None:
-    """Raise ValueError unless the batch loss is a mean or sum of independent per-example losses.
-
-    DP-SGD builds its gradient from per-example losses, so any other loss would silently optimize a
-    different objective. A sum only logs a warning. The loss is tested on at most `count` of the
-    training examples with the indices `rows`.
+    Attributes:
+        noise: Noise multiplier: the noise's standard deviation divided by the clipping norm.
+        rate: Probability with which each example joins a mini-batch.
     """
-    objective = sim.objective
-    rows = rows[:: ceil(len(rows) / count)]
-    batches = rows.tensor_split(
-        ceil(len(rows) / compute_forward_check_batch_limit(sim.evaluate.batch_size))
-    )
-    targets = objective.y[rows]
-    # At the start all outputs may be equal, which would hide weights.
-    perturbation = 0.1 * torch.randn(sim.start.shape, generator=torch.Generator().manual_seed(0))
-    key = torch.tensor(0, device=targets.device) if any(objective.random) else ()
-    failure = "privacy=example needs the loss of single examples, and computing it fails"
-    with objective.drawn_from(key), translate_user_errors(failure):
-        point = sim.start + perturbation.to(sim.start)
-        output = torch.cat(
-            [objective.output(point, sim.initial_parts, objective.x[one]) for one in batches]
-        )
-        batch_loss = objective.loss(output, targets)
-        losses = torch.stack([*map(objective.loss, output.split(1), targets.split(1), strict=True)])
-    name = get_loss_name(objective.loss)
-    tolerance = torch.finfo(losses.dtype).eps ** 0.5 * losses.abs().sum()
-    if abs(batch_loss - losses.mean()) <= tolerance / len(losses):
-        return
-    if not abs(batch_loss - losses.sum()) <= tolerance:
-        raise ValueError(
-            f"loss={name} of {len(losses)} examples is {batch_loss:.4g}, but the mean of their"
-            f" per-example losses is {losses.mean():.4g}: privacy=example needs a loss in which"
-            " examples, their weights and ignored targets do not affect one another"
-        )
-    log.warning(
-        "loss=%s sums over the examples of a batch, but privacy=example takes their mean: the"
-        " steps are smaller by a factor of the batch size",
-        name,
-    )
+
+    noise: float
+    rate: float
 
 
-def _select_diverse_rows(targets: Tensor) -> Tensor:
-    """Return the indices of a few examples with varied targets, on which a loss can be tested.
+@dataclass(eq=False)
+class RequestedSteps:
+    """The DP-SGD steps that the server has requested from each site (remote client) so far.
 
-    They are evenly spaced rows of `targets` [n, ...], plus the first row with each of up to
-    `NUM_PROBE_ROWS` distinct values, so that rare classes occur too.
+    A repeated request counts again, because the site draws new noise and so spends more privacy.
+
+    Attributes:
+        steps: Number of local steps at each site, [K].
+        last_round: Last round for which a request was sent.
     """
-    values = []
-    first_rows = []
-    count = 0
-    for block in iterate_target_blocks(targets):
-        distinct, first = np.unique(block.reshape(-1).cpu().numpy(), return_index=True)
-        values.append(distinct)
-        first_rows.append(count + first // block.shape[1:].numel())
-        count += len(block)
-        # The first row of each distinct value so far.
-        distinct, first = np.unique(np.concatenate(values), return_index=True)
-        values = [distinct]
-        first_rows = [np.concatenate(first_rows)[first]]
-    value_indices = np.linspace(0, len(first_rows[0]) - 1, NUM_PROBE_ROWS).astype(int)
-    rows = np.linspace(0, count - 1, NUM_PROBE_ROWS).astype(int)
-    chosen = np.union1d(first_rows[0][value_indices], rows)
-    return torch.from_numpy(chosen).to(targets.device)
+
+    steps: IntArray
+    last_round: int = 0
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class SiteAccount(Account):
+    """DP-SGD accounting with a noise multiplier per site; epsilon is the maximum over sites.
+
+    A site is a remote client that holds its own data and adds the noise itself.
+
+    Attributes:
+        rates: Probability that an example joins a mini-batch at each site, [K], computed from the
+            dataset sizes that this process knows.
+        planned: Counts each site's local steps, assuming that no request is repeated.
+        calibration: The target epsilon and number of rounds from which each site derives its noise
+            multiplier; None if all sites use `noise`.
+        sites: Name and reported noise of each site, in client order; empty until sites have
+            reported.
+        requested: The steps actually requested so far. If set, epsilon is computed from these steps
+            instead of from the number of rounds.
+    """
+
+    rates: FloatArray
+    planned: ReleaseCounter
+    calibration: tuple[float, int] | None = None
+    sites: Sequence[tuple[str, SiteNoise]] = ()
+    requested: RequestedSteps | None = None
+
+    def calibrate(self, client: int) -> SiteNoise:
+        """Return a site's sampling rate and noise, calibrated to the target epsilon, if any."""
+        rate = float(self.rates[client])
+        if self.calibration is None:
+            return SiteNoise(float(self.noise), rate)
+        epsilon, rounds = self.calibration
+        steps = max(1, int(self.planned.count_after(rounds)[client]))
+        return SiteNoise(calibrate_noise(epsilon, PoissonCohorts(1, rate), self.delta, steps), rate)
+
+    def compute_epsilons(self, steps: IntArray) -> list[float]:
+        """Return each site's epsilon after its number of steps [K]."""
+        each = zip(self.sites, steps.tolist(), strict=True)
+        return [
+            float(self._epsilon_curves(site)(count)) if count else 0.0 for (_, site), count in each
+        ]
+
+    def of_rounds(self, rounds: int) -> float | None:
+        if self.noise == 0:
+            return None
+        return max(self.compute_epsilons(self._count_steps(rounds))) if self.sites else inf
+
+    def report(self, rounds: int) -> dict[str, Any]:
+        return super().report(rounds) | {"sites": self._report_sites(rounds) if self.sites else []}
+
+    def _report_sites(self, rounds: int) -> list[Mapping[str, Any]]:
+        """Return each site's name, noise, sampling rate, steps and epsilon, for the report."""
+        steps = self._count_steps(rounds)
+        extra_epsilon = sum(one.epsilon or 0 for one in self.learnt)
+        per_site = zip(self.sites, steps.tolist(), self.compute_epsilons(steps), strict=True)
+        return [
+            {
+                "name": name,
+                "noise": noise,
+                "sampling_rate": rate,
+                "steps": count,
+                "epsilon": epsilon + extra_epsilon if noise else None,
+            }
+            for (name, (noise, rate)), count, epsilon in per_site
+        ]
+
+    def _count_steps(self, rounds: int) -> IntArray:
+        """Return each site's local steps, [K]: the requested steps if known, else the planned."""
+        return self.planned.count_after(rounds) if self.requested is None else self.requested.steps
+
+    @cached_property
+    def _epsilon_curves(self) -> Callable[[SiteNoise], EpsilonCurve]:
+        """A cached function from a site's noise to its epsilon as a function of steps."""
+
+        # The shared cache may be too small for all sites.
+        @cache
+        def find_curve(site: SiteNoise) -> EpsilonCurve:
+            if site.noise == 0:
+                return lambda steps: inf
+            sampling = PoissonCohorts(1, site.rate)
+            return cache(compute_epsilon_curve(sampling, site.noise, self.delta))
+
+        return find_curve
+
+
+def is_awaiting_site_noise_reports(account: Account | None) -> bool:
+    """Return whether epsilon is unknown because remote clients have yet to report their noise."""
+    return isinstance(account, SiteAccount) and not account.sites

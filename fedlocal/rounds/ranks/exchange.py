@@ -17,6 +17,7 @@ from fedlocal.rounds.cohorts.memory_needs import (
 from fedlocal.rounds.extensions.base import has_synchronous_rounds, list_overridden_hooks
 from fedlocal.rounds.extensions.deadline import DeadlineCutoff, QuorumCutoff
 from fedlocal.rounds.extensions.regions import RegionLinks
+from fedlocal.rounds.interfaces import RoundSetup
 from fedlocal.rounds.messages.packing import (
     OVERHEAD,
     count_message_bytes,
@@ -24,7 +25,6 @@ from fedlocal.rounds.messages.packing import (
     pack_stacked_messages,
     unpack_stacked_messages,
 )
-from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import EncodesMessages, SendsStartModel

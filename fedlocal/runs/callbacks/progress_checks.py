@@ -14,10 +14,7 @@ from fedlocal.runs.callbacks.base import Callback, OnRound, Snapshot
 from fedlocal.runs.loop import Trainer
 from fedlocal.runs.trainers import SlotTrainer
 from fedlocal.runtime.changed_values import StaleTraceDetector
-from fedlocal.slots.stability_notes import (
-    advise_on_divergence,
-    report_stability,
-)
+from fedlocal.slots.link_checks import advise_on_divergence, report_stability
 from fedlocal.utils.run_warnings import print_warning
 
 # Minimum estimated duration, in seconds, for which the estimate is printed.

@@ -33,15 +33,14 @@ from fedlocal.runs.checkpoints.fingerprint import (
     digest_array_contents,
     digest_data_and_partition,
 )
-from fedlocal.runs.record.code import digest_user_code
-from fedlocal.runs.record.names import get_full_name, get_module_name
+from fedlocal.runs.record.code import digest_user_code, get_module_name
 from fedlocal.runs.record.record import (
     ATTRIBUTE_PREFIX,
     INITIAL_MODEL,
     RunRecord,
     digest_text,
 )
-from fedlocal.runs.record.values import NetworkDescription, SettingsFlattener
+from fedlocal.runs.record.values import NetworkDescription, SettingsFlattener, get_full_name
 from fedlocal.slots.component import Component
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.source_code import get_version_with_source_hash

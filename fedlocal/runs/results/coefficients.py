@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from fedlocal.data.clients.clients import Clients
-from fedlocal.data.terms import MISSING, Term
+from fedlocal.data.metadata import MISSING, Term
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.files.run_layout import COEFFICIENTS
 from fedlocal.utils.logistic_fit import (

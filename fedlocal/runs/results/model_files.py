@@ -1,4 +1,4 @@
-"""Write a run's global model and its clients' personalized models.
+"""Write the trained models of a run to its folder, or to the folder of a deployment's site.
 
 Write safetensors files with one row per client, a few rows at a time.
 
@@ -9,25 +9,38 @@ header in JSON, and the tensors.
 
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any
 
 import torch
-from safetensors.torch import save
 from torch import Tensor, nn
 
+from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.rounds.metrics import Row
-from fedlocal.runs.results.client_models import TrainedModels, add_tied_weight_aliases
-from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee, write_dp_guarantee
 from fedlocal.runs.results.pretrained import (
     CLIENTS_FOLDER,
     has_adapters,
-    has_reloadable_base_model,
-    list_unsaved_tensors,
     save_pretrained,
+    should_save_adapter_only,
 )
-from fedlocal.runs.results.result_files import prepare_for_safetensors, save_tensors
-from fedlocal.utils.files.run_layout import ADAPTER, MODEL, PERSONAL, insert_before_extension
+from fedlocal.runs.results.tensor_files import (
+    UNPROTECTED,
+    Guarantee,
+    save_tensors,
+    save_tensors_in_row_blocks,
+)
+from fedlocal.runs.results.trained_models import TrainedModels, add_tied_weight_aliases
+from fedlocal.utils.files.checksums import write_checksums
+from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.run_layout import (
+    ADAPTER,
+    CLIENT_MODELS,
+    MODEL,
+    PERSONAL,
+    SITE_MODEL,
+    insert_before_extension,
+)
 from fedlocal.utils.files.writing import delete_file, delete_folder, write_atomically
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.running_sums import split_row_indices
@@ -36,11 +49,6 @@ log = get_logger(__name__)
 
 # An evaluation fills at least one of these columns.
 _LOSSES = ("train_loss", "test_loss", "client_loss_mean")
-
-# Attribute of a peft model under `model.adapter_only=true`; copies of the model keep it.
-_ATTRIBUTE = "_fedlocal_adapter_only"
-_NO_EFFECT = "adapter_only has no effect, and the whole model is saved: %s"
-_NO_PEFT = "the model must contain exactly one peft model"
 
 
 def save_models(
@@ -132,70 +140,6 @@ def _list_trained_names(models: TrainedModels) -> list[str]:
     return sorted(names - models.layout.shared.held)
 
 
-def save_tensors_in_row_blocks(
-    blocks: Iterable[Mapping[str, Tensor]],
-    total_rows: int,
-    path: Path,
-    guarantee: Guarantee | None = None,
-) -> None:
-    """Write tensors to a safetensors file block by block, without holding all rows in memory.
-
-    Args:
-        blocks: Consecutive slices of all tensors along their first axis, by tensor name.
-        total_rows: Total number of rows of each tensor.
-        path: The output file.
-        guarantee: Privacy epsilon and delta for the file's metadata, if any.
-    """
-
-    def write(draft: Path) -> None:
-        with draft.open("wb") as file:
-            rows_written = 0
-            for block in blocks:
-                rows = max(map(len, block.values()), default=0)
-                _write_row_block(
-                    file,
-                    memoryview(save(prepare_for_safetensors(block, path))),
-                    first_row=rows_written,
-                    num_rows=rows,
-                    total_rows=total_rows,
-                )
-                rows_written += rows
-        write_dp_guarantee(draft, guarantee)
-
-    write_atomically(path, write)
-
-
-def _write_row_block(
-    file: BinaryIO, data: memoryview, first_row: int, num_rows: int, total_rows: int
-) -> None:
-    """Copy one block of rows to its offsets in a safetensors file, and write the file's header.
-
-    Args:
-        file: The file of all rows.
-        data: The block, serialized as a safetensors file.
-        first_row: Index of the block's first row among all rows.
-        num_rows: Number of rows in the block.
-        total_rows: Number of rows in the file.
-    """
-    data_start = 8 + int.from_bytes(data[:8], "little")
-    block_entries = json.loads(bytes(data[8:data_start]))
-    file_entries = {}
-    for name, entry in block_entries.items():
-        shape = [total_rows, *entry["shape"][1:]]
-        offsets = [offset // num_rows * total_rows for offset in entry["data_offsets"]]
-        file_entries[name] = entry | {"shape": shape, "data_offsets": offsets}
-    header = json.dumps(file_entries, separators=(",", ":"), ensure_ascii=False).encode()
-    header += b" " * (-len(header) % 8)
-    file.seek(0)
-    file.write(len(header).to_bytes(8, "little") + header)
-    for name, entry in block_entries.items():
-        start, end = entry["data_offsets"]
-        tensor_start = 8 + len(header) + file_entries[name]["data_offsets"][0]
-        row_bytes = (end - start) // num_rows
-        file.seek(tensor_start + row_bytes * first_row)
-        file.write(data[data_start + start : data_start + end])
-
-
 def warn_of_stale_scores(history: Sequence[Row]) -> None:
     """Warn if the summary's scores are from an earlier round than the saved model."""
     evaluated = (row for row in reversed(history) if any(row.get(k) is not None for k in _LOSSES))
@@ -249,65 +193,151 @@ def warn_of_unsaved_buffers(
         )
 
 
-def mark_for_adapter_only_saving(model: nn.Module) -> None:
-    """Mark a peft model and its later copies, so that only their adapters are saved."""
-    if (peft := _find_peft_model(model)) is None:
-        log.warning(_NO_EFFECT, _NO_PEFT)
+def save_method_models(
+    model: nn.Module | None,
+    client_models: Iterable[nn.Module],
+    folder: Path,
+    suffix: str,
+    adapter_only: bool = False,
+) -> None:
+    """Write the global model, if there is one, and each client's personalized model.
+
+    `suffix` is added to the file and folder names: "" for the last round, ".best" for the best.
+    `adapter_only` asks for only the peft adapters of each model.
+    """
+    model_file = folder / insert_before_extension(MODEL, suffix)
+    delete_file(model_file)
+    if model is not None:
+        _save_weights_or_adapters(model, model_file, folder / f"{ADAPTER}{suffix}", adapter_only)
+    clients_folder = folder / insert_before_extension(CLIENT_MODELS, suffix)
+    delete_folder(clients_folder)
+    for client, client_model in enumerate(client_models):
+        clients_folder.mkdir(exist_ok=True)
+        client_file = get_client_model_path(folder, client, suffix)
+        _save_weights_or_adapters(
+            client_model, client_file, clients_folder / str(client), adapter_only
+        )
+
+
+def get_client_model_path(folder: Path, client: int, suffix: str = "") -> Path:
+    """Return the path of a client's model in a run folder; `suffix` is "" or ".best"."""
+    return folder / insert_before_extension(CLIENT_MODELS, suffix) / f"{client}.safetensors"
+
+
+def export_method_models(
+    model: nn.Module | None, client_models: Iterable[nn.Module], folder: Path
+) -> Path:
+    """Export a `Method`'s models in peft or Transformers format, and return `folder`.
+
+    The global `model`, if any, goes into `folder`, and each client's model into `clients/ID`.
+    """
+    if model is not None:
+        _export_model(model, folder)
+    for client, client_model in enumerate(client_models):
+        _export_model(client_model, folder / CLIENTS_FOLDER / str(client))
+    return folder
+
+
+def list_trainable_param_names(model: nn.Module) -> list[str]:
+    """Return the names of the parameters that are not frozen."""
+    return [name for name, param in model.named_parameters() if param.requires_grad]
+
+
+def _save_weights_or_adapters(
+    model: nn.Module, file: Path, adapter_folder: Path, adapter_only: bool
+) -> None:
+    """Write a model's tensors to `file`, or only its peft adapters to `adapter_folder`.
+
+    Only the adapters are written if the base model can be reloaded by name, or if that is
+    requested, as by `adapter_only`, and loses no trained tensor.
+    """
+    statistics = [name for name, _ in model.named_buffers() if name.endswith("running_mean")]
+    trained = list_trainable_param_names(model) + statistics
+    if should_save_adapter_only(model, trained, adapter_only):
+        save_pretrained(model, trained, changes={}, folder=adapter_folder, omits_base=True)
     else:
-        vars(peft)[_ATTRIBUTE] = True
+        save_tensors({k: v for k, v in model.state_dict().items() if isinstance(v, Tensor)}, file)
 
 
-def should_save_adapter_only(
-    model: nn.Module, trained_names: Collection[str], is_requested: bool = False
-) -> bool:
-    """Return whether to save only a model's peft adapters instead of all its weights.
+def _export_model(model: nn.Module, folder: Path) -> None:
+    """Write one model in the format of peft or Transformers."""
+    save_pretrained(model, list_trainable_param_names(model), changes={}, folder=folder)
 
-    This holds if the base model can be reloaded by name, or if the user has asked for it. A request
-    is ignored with a warning if there is no single peft model, or if trained tensors would be lost.
+
+@dataclass(frozen=True)
+class SiteModelInfo:
+    """Metadata stored with a trained model at a site, a participating machine of a deployment.
+
+    Attributes:
+        run: Identifier of the run.
+        site: Name of the site.
+        clients: Ids of the clients that use this model.
+        round: Number of rounds that it was trained for.
+        is_finished: False if the run was stopped.
+        is_personalized: Whether it is the client's personalized model, and not the global model.
+        config: The settings that `fedlocal.predict` needs.
+    """
+
+    run: str
+    site: str
+    clients: list[int]
+    round: int
+    is_finished: bool
+    is_personalized: bool
+    config: dict[str, Any]
+
+
+def write_site_model(
+    folder: Path,
+    model: nn.Module,
+    trained_names: Sequence[str],
+    merged_deltas: Mapping[str, Tensor],
+    preprocessing_files: Mapping[str, str],
+    model_info: SiteModelInfo,
+    guarantee: Guarantee | None = None,
+) -> None:
+    """Save a trained model or its adapters at a deployment site, with all that prediction needs.
 
     Args:
+        folder: The folder, which is created if needed.
         model: The model.
-        trained_names: Names of the tensors that the run has changed.
-        is_requested: The argument `adapter_only` of `Result.save`.
+        trained_names: Names of its trained tensors.
+        merged_deltas: LoRA weight changes that training has merged into the base model, by layer
+            name.
+        preprocessing_files: The text of each file that describes the input preprocessing, by file
+            name.
+        model_info: Metadata of the model, which is written as JSON.
+        guarantee: Epsilon and delta of a private run's model.
     """
-    if has_reloadable_base_model(model):
-        return True
-    if not (is_requested or any(_ATTRIBUTE in vars(module) for module in model.modules())):
-        return False
-    if _find_peft_model(model) is None:
-        log.warning(_NO_EFFECT, _NO_PEFT)
-        return False
-    if unsaved := list_unsaved_tensors(model, trained_names):
-        reason = f"the adapter lacks the trained {unsaved[0]}; list its layer in modules_to_save"
-        log.warning(_NO_EFFECT, reason)
-    return not unsaved
+    folder.mkdir(parents=True, exist_ok=True)
+    if should_save_adapter_only(model, trained_names):
+        save_pretrained(
+            model,
+            trained_names,
+            changes=merged_deltas,
+            folder=folder / ADAPTER,
+            guarantee=guarantee,
+            omits_base=True,
+        )
+    else:
+        # `get_extra_state` adds other values.
+        tensors = {k: one for k, one in model.state_dict().items() if isinstance(one, Tensor)}
+        save_tensors(tensors, folder / MODEL, guarantee)
+    for name, content in preprocessing_files.items():
+        write_atomically(folder / name, content)
+    text = json.dumps({"format": FORMAT} | asdict(model_info), indent=1) + "\n"
+    write_checksums(folder, {SITE_MODEL: text.encode()})
+    write_atomically(folder / SITE_MODEL, text)
 
 
-def check_not_adapter_only(path: Path) -> None:
-    """Raise ValueError if a path to weights leads to a peft adapter without its base model."""
-    candidates = [path, path / ADAPTER]
-    if path.name.startswith("adapter_"):
-        candidates.append(path.parent)
-    elif path.name.startswith("model.") and not path.exists():
-        candidates.append(path.with_name(path.stem.replace("model", ADAPTER)))
-    for folder in candidates:
-        if (folder / "adapter_config.json").is_file():
-            raise ValueError(
-                f"{folder} holds an adapter without its base model; load it with"
-                f" peft.PeftModel.from_pretrained(base, {str(folder)!r}), and add is_trainable=True"
-                " to train it further"
-            )
+def read_site_model_info(folder: Path) -> SiteModelInfo | None:
+    """Read the metadata of a model that a deployment site has saved; None if the folder has none.
 
-
-def _find_peft_model(model: nn.Module) -> nn.Module | None:
-    """Return the peft model within `model`, which may be `model` itself.
-
-    Returns None if there is none, or if `model` has another peft or Transformers model outside it.
+    Raises:
+        FileRefused: The file is damaged, or a later version has written it.
     """
-    pretrained = [module for module in model.modules() if hasattr(module, "save_pretrained")]
-    is_single = (
-        pretrained
-        and hasattr(pretrained[0], "peft_config")
-        and {*pretrained} <= {*pretrained[0].modules()}
-    )
-    return pretrained[0] if is_single else None
+    path = folder / SITE_MODEL
+    if not path.is_file():
+        return None
+    with wrap_parse_errors(path, "the description of a site's model"):
+        return SiteModelInfo(**read_stored("site_model", path))

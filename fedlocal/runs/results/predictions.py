@@ -7,16 +7,15 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.clients.clients import Clients
-from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.inputs import CollatedInputs
 from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.objective.accuracy import convert_to_logits
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.objective.precision import widen_to_float32
+from fedlocal.objective.scoring.decision import Decision, convert_to_logits
 from fedlocal.objective.scoring.inference import prepare_outputs_for_metrics
-from fedlocal.objective.scoring.settings import Decision
 from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.evaluations.client_scores import compute_client_outputs, list_client_test_sets
 from fedlocal.rounds.evaluations.model_outputs import split_evaluation_batches

@@ -6,7 +6,6 @@ A run may share its frozen parameters with the model that it was given. Users ch
 in place, for example by merging its adapters, and that must reach no other model.
 """
 
-from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -16,14 +15,6 @@ from torch import Tensor, nn
 
 from fedlocal.objective import Layout
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.network.frozen import (
-    compute_frozen_checksums,
-    copy_sharing_frozen,
-    count_frozen_bytes,
-    find_changed_frozen_parameter,
-    find_shareable_frozen_parameters,
-    has_memory_to_copy,
-)
 from fedlocal.rounds.client.client import zero_fill_optimizer_states
 from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.evaluations.columns import DIRECTIONS_KEY, select_direction_overrides
@@ -34,12 +25,6 @@ from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.record.record import RunRecord, save_record
-from fedlocal.runs.results.client_models import (
-    Separate,
-    TrainedModels,
-    copy_model_with_params,
-    fine_tune_model_copy,
-)
 from fedlocal.runs.results.model_files import (
     export_pretrained,
     save_models,
@@ -47,12 +32,21 @@ from fedlocal.runs.results.model_files import (
     warn_of_unsaved_broadcast_model,
     warn_of_unsaved_personal_parts,
 )
-from fedlocal.runs.results.model_privacy import get_dp_guarantee
-from fedlocal.runs.results.result_files import find_latest_metric_value
-from fedlocal.runs.results.result_folder import (
+from fedlocal.runs.results.result_files import (
+    find_latest_metric_value,
     prepare_result_folder,
     save_ledger_and_client_scores,
     save_metrics_and_summary,
+)
+from fedlocal.runs.results.tensor_files import get_dp_guarantee
+from fedlocal.runs.results.trained_models import (
+    DeferredModelCopy,
+    Separate,
+    TrainedModels,
+    copy_model_with_params,
+    fine_tune_model_copy,
+    resolve_deferred_model_copy,
+    unshare_frozen_parameters,
 )
 from fedlocal.runs.warnings_file import write_warnings
 from fedlocal.slots import Companion
@@ -73,56 +67,6 @@ REPR_METRICS = (
     "uplink_bytes", "downlink_bytes", "sim_seconds",
 )  # fmt: skip
 _SCORE_PREFIXES = ("test_", "validation_", "client_", "global_client_")
-
-
-class DeferredModelCopy:
-    """A trained model that shares the memory of its frozen parameters with the initial model.
-
-    A `Result` holds this wrapper, and copies those parameters only when `result.model` is read.
-
-    Attributes:
-        module: The trained model, which must not be modified.
-    """
-
-    def __init__(self, module: nn.Module) -> None:
-        self.module = module
-        self._checksums = compute_frozen_checksums(module)
-
-    def check_frozen_unchanged(self) -> None:
-        """Raise RuntimeError if a frozen parameter has changed since the run."""
-        if name := find_changed_frozen_parameter(self.module, self._checksums):
-            raise RuntimeError(
-                f"the frozen parameter {name}, which this result shares with the initial model, has"
-                " changed since the run; read result.model before you change the initial model, or"
-                " give simulate a copy.deepcopy of it"
-            )
-
-
-def resolve_deferred_model_copy(model: nn.Module | DeferredModelCopy) -> nn.Module:
-    """Return a result's model as a plain module, with copies of any shared frozen parameters."""
-    if not isinstance(model, DeferredModelCopy):
-        return model
-    model.check_frozen_unchanged()
-    return unshare_frozen_parameters(model.module)
-
-
-def unshare_frozen_parameters(model: nn.Module) -> nn.Module:
-    """Return a deep copy of a model, so that no other model shares its frozen parameters.
-
-    A model without frozen parameters is returned as it is. If memory is short, the copy still
-    shares them, and a warning says so.
-    """
-    if not (frozen := find_shareable_frozen_parameters(model)):
-        return model
-    if has_memory_to_copy(frozen.values()):
-        return deepcopy(model)
-    log.warning(
-        "the memory is too small for another %.3g GB of frozen parameters, so this model shares"
-        " them with the run's other models; a change in place, such as peft's merge_and_unload(),"
-        " changes all of these models",
-        count_frozen_bytes(model) / 1e9,
-    )
-    return copy_sharing_frozen(model)
 
 
 @dataclass(frozen=True, eq=False, repr=False)

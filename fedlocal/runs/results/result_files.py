@@ -1,36 +1,44 @@
-"""Formats of the files of a run: tensors, tables and the summary."""
+"""The files of a run's folder besides its models: tables, the summary, names and the scoring."""
 
 import csv
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from functools import partial
 from io import StringIO
 from math import isfinite
 from pathlib import Path
 from typing import Any
 
-import torch
-from safetensors.torch import save_file
-from torch import Tensor
+from torch import nn
 
-from fedlocal.migrations import FORMAT, read_stored
+from fedlocal.migrations import FORMAT, read_stored, upgrade
 from fedlocal.migrations.results import verify_summary
+from fedlocal.objective.scoring.decision import Decision, Scoring, describe_scoring
+from fedlocal.rounds.ledger import Ledger, save_ledger
 from fedlocal.rounds.metrics import EPSILON, Row
-from fedlocal.runs.results.model_privacy import Guarantee, write_dp_guarantee
+from fedlocal.runs.results.pretrained import has_reloadable_base_model
 from fedlocal.utils.files.checksums import verify_checksum, write_checksums
 from fedlocal.utils.files.reading import FileRefused, wrap_parse_errors
 from fedlocal.utils.files.run_layout import (
+    ADAPTER,
+    CHECKPOINT,
     CHECKSUMS,
+    CLIENT_MODELS,
     CLIENT_NAMES,
     CLIENT_SCORES,
+    LEDGER,
+    METRICS_CSV,
     MODEL,
     ORIGIN,
     PERSONAL,
     RECORD,
+    SCORING,
     SUMMARY,
     insert_before_extension,
 )
-from fedlocal.utils.files.writing import delete_file, write_atomically
+from fedlocal.utils.files.writing import delete_file, delete_folder, write_atomically
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.text import escape_csv_cell
 
@@ -139,44 +147,6 @@ def format_csv(rows: Sequence[Mapping[str, Any]]) -> str:
     return text.getvalue()
 
 
-def save_tensors(
-    tensors: Mapping[str, Tensor], path: Path, guarantee: Guarantee | None = None
-) -> None:
-    """Write named tensors to a safetensors file atomically.
-
-    Tied tensors are stored under each name, and complex128 as complex64. The epsilon and delta of a
-    privacy `guarantee` go into the file's metadata.
-    """
-
-    def write(draft: Path) -> None:
-        save_file(prepare_for_safetensors(tensors, path), draft)
-        write_dp_guarantee(draft, guarantee)
-
-    write_atomically(path, write)
-
-
-def prepare_for_safetensors(tensors: Mapping[str, Tensor], path: Path) -> dict[str, Tensor]:
-    """Return the tensors as safetensors accepts them: without shared memory or complex128.
-
-    `path` only names the file in a warning.
-    """
-    prepared = dict[str, Tensor]()
-    seen_pointers = set[int]()
-    for name, tensor in tensors.items():
-        values = tensor.detach()
-        if values.dtype == torch.complex128:
-            # safetensors has no complex128.
-            values = values.to(torch.complex64)
-            if not torch.equal(values.to(tensor), tensor):
-                log.warning("%s: %s is complex128 and is saved as complex64", path.name, name)
-        # safetensors refuses two names for the same memory.
-        prepared[name] = (
-            values.clone() if values.data_ptr() in seen_pointers else values.contiguous()
-        )
-        seen_pointers.add(values.data_ptr())
-    return prepared
-
-
 def write_client_names(folder: Path, names: Sequence[str] | None) -> None:
     """Write the clients' names to a JSON file in the run folder; delete the file for None."""
     path = folder / CLIENT_NAMES
@@ -201,3 +171,149 @@ def read_client_names(folder: Path, expected_count: int) -> list[str] | None:
         if not isinstance(names, list) or [*map(type, names)] != [str] * expected_count:
             raise ValueError(f"it does not list {expected_count} names")
         return names
+
+
+def prepare_result_folder(folder: Path, model: nn.Module) -> None:
+    """Prepare a folder for `Result.save`: create it, and delete leftovers of an earlier result.
+
+    Leftovers are files that the new result might not overwrite, such as best-round and per-client
+    models. `model` is the model to be saved, and only affects which old adapters are deleted.
+
+    Raises:
+        ValueError: The folder holds a run of the `fedlocal` command, or other files of its names.
+    """
+    refuse_cli_run_folder(folder)
+    if not any((folder / name).exists() for name in (LEDGER, CHECKPOINT)):
+        refuse_other_files(folder, (METRICS_CSV, CLIENT_SCORES, RECORD, SUMMARY), LEDGER)
+    folder.mkdir(parents=True, exist_ok=True)
+    # Next to a whole model, an adapter is the user's own export.
+    had_model = (folder / MODEL).exists() or (folder / CLIENT_MODELS).exists()
+    had_adapter_only = (folder / SUMMARY).exists() and not had_model
+    for name in OPTIONAL_FILES:
+        delete_file(folder / name)
+    for suffix in ("", ".best"):
+        delete_folder(folder / insert_before_extension(CLIENT_MODELS, suffix))
+        if had_adapter_only:
+            delete_folder(folder / f"{ADAPTER}{suffix}")
+    if has_reloadable_base_model(model):
+        delete_folder(folder / f"{ADAPTER}.best")
+
+
+def save_ledger_and_client_scores(
+    ledger: Ledger, client_scores: Sequence[Row], folder: Path
+) -> None:
+    """Write per-round bytes and steps to `ledger.npz`, and any client scores to `clients.csv`."""
+    write_atomically(folder / LEDGER, partial(save_ledger, ledger))
+    if client_scores:
+        write_atomically(folder / CLIENT_SCORES, format_csv(client_scores))
+
+
+def save_metrics_and_summary(
+    history: Sequence[Row], summary: dict[str, Any], run_labels: Mapping[str, Any], folder: Path
+) -> None:
+    """Write `metrics.csv` for `Result.save`, and then the summary file that marks a finished run.
+
+    `run_labels` holds the user's labels for the run, which the summary stores as its name and
+    config.
+    """
+    write_atomically(folder / METRICS_CSV, format_csv(history))
+    overrides = [f"{key}={value}" for key, value in run_labels.items()]
+    metadata = {
+        "name": ",".join(overrides) or folder.name,
+        "overrides": overrides,
+        "config": run_labels,
+        "clock_decided": "it was saved from Python, without the settings of its clock",
+    }
+    write_checksums_and_summary(folder, sanitize_and_flag_divergence(summary) | metadata)
+
+
+@dataclass(frozen=True)
+class ScoringRecord:
+    """How a run's metrics interpret the model's outputs, and since which round.
+
+    Attributes:
+        scoring: The task type, whether outputs are logits or probabilities, and `ignore_index`.
+        first_round: First round whose metrics use this scoring; above 1 if a resume changed it.
+    """
+
+    scoring: Scoring
+    first_round: int = 1
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the summary's entry `scoring`."""
+        return asdict(self.scoring) | {"first_round": self.first_round}
+
+    def to_json(self) -> str:
+        """Return the text that `read_scoring_record` reads."""
+        return json.dumps({"format": FORMAT} | self.to_dict(), indent=1) + "\n"
+
+
+def read_scoring_record(folder: Path) -> ScoringRecord | None:
+    """Read from a run folder how its metrics interpret the model's outputs.
+
+    Returns None if the file is missing.
+
+    Raises:
+        FileRefused: The file is damaged, or a later version has written it.
+    """
+    path = folder / SCORING
+    if not path.is_file():
+        return None
+    with wrap_parse_errors(path, "the scoring of a run", "remove the file"):
+        content = upgrade("scoring", json.loads(path.read_bytes()), path)
+        scoring = Scoring(content["task"], content["outputs"], content["ignore_index"])
+        return ScoringRecord(scoring, int(content["first_round"]))
+
+
+def update_scoring_record(
+    folder: Path, output_interpretation: Decision, completed_rounds: int
+) -> ScoringRecord:
+    """Write to a run folder how its metrics interpret the model's outputs, and return the record.
+
+    `output_interpretation` holds the current interpretation, such as the task type. If a run
+    resumes after `completed_rounds` with a different one, this warns and records the first affected
+    round.
+    """
+    stored = read_scoring_record(folder) if completed_rounds else None
+    first_round = min(stored.first_round, completed_rounds + 1) if stored else 1
+    if completed_rounds and (change := _describe_scoring_change(stored, output_interpretation)):
+        first_round = completed_rounds + 1
+        log.warning(
+            "%s: the scores change from round %d on, because %s. Earlier rounds keep their scores,"
+            " which a goal and the best round still use; run again in a new folder to correct them",
+            folder,
+            first_round,
+            change,
+        )
+    record = ScoringRecord(output_interpretation.scoring, first_round)
+    write_atomically(folder / SCORING, record.to_json())
+    return record
+
+
+def warn_of_outdated_scoring(folder: Path, output_interpretation: Decision) -> None:
+    """Warn if a finished run's stored metrics interpreted the model's outputs differently.
+
+    `output_interpretation` holds the current interpretation, such as the task type and logits or
+    probabilities.
+    """
+    if change := _describe_scoring_change(read_scoring_record(folder), output_interpretation):
+        log.warning(
+            "%s is finished and keeps its scores, although %s; run again in a new folder",
+            folder,
+            change,
+        )
+
+
+def _describe_scoring_change(
+    stored_record: ScoringRecord | None, output_interpretation: Decision
+) -> str:
+    """Describe how the metrics' interpretation of model outputs has changed; "" if it has not.
+
+    `output_interpretation` holds the current interpretation, and `stored_record` the one in the run
+    folder, if it has one.
+    """
+    scoring = output_interpretation.scoring
+    if stored_record is None or stored_record.scoring == scoring:
+        return ""
+    was = describe_scoring(stored_record.scoring)
+    return f"the scoring is now {describe_scoring(scoring)}, and was {was}"

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client.client import Client
-from fedlocal.rounds.client.trace_status import TraceStatus
+from fedlocal.rounds.client.monitors import TraceStatus
 from fedlocal.rounds.interfaces import CohortWork, Runner, RunSize
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
 from fedlocal.runtime import Vmapped

@@ -11,10 +11,10 @@ from torch import Tensor
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import Batch, Gradients, LocalParts
 from fedlocal.rounds.client.client import Client
-from fedlocal.rounds.client.trace_status import TraceStatus
+from fedlocal.rounds.client.monitors import TraceStatus
 from fedlocal.rounds.interfaces import CohortWork, Runner
 from fedlocal.rounds.run_state import Broadcast, ClientState, LocalState, PaddedWork, Upload
-from fedlocal.runtime.group_size import NotBatchable
+from fedlocal.runtime.groups import NotBatchable
 from fedlocal.runtime.stacked.batched_runtime import (
     BatchedRunner,
     CohortTrainingRequest,

@@ -19,16 +19,20 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.constant_folding import fold_constants, substitute_fast_functions
 from fedlocal.runtime.tracing.graph_passes import (
     VIEW_OPS,
     find_aliases,
+    fold_constants,
     has_in_place_ops,
-    remove_convolution_copies,
+    substitute_fast_functions,
 )
-from fedlocal.runtime.tracing.kernel_needs import HOST_READS, enforce_kernel_input_strides
 from fedlocal.runtime.tracing.large_updates import OUT_VARIANTS
 from fedlocal.runtime.tracing.layer_updates import hoist_ops_before_splits, use_per_layer_updates
+from fedlocal.runtime.tracing.layouts import (
+    HOST_READS,
+    enforce_kernel_input_strides,
+    remove_convolution_copies,
+)
 from fedlocal.runtime.tracing.trace import FlatFunction, InPlaceStep, shorten_error
 from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.utils.run_warnings import get_logger

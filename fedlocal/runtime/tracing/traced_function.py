@@ -21,8 +21,8 @@ from fedlocal.objective.checks.dry_run import retry_with_smaller_batches
 from fedlocal.objective.checks.tolerances import QUANTIZED_EPSILON, is_quantized_operation
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.precision import use_full_precision
-from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
-from fedlocal.rounds.client.trace_status import TraceStatus, find_last_trace_check_round
+from fedlocal.objective.randomness.seeding import use_seeded_global_generators
+from fedlocal.rounds.client.monitors import TraceStatus, find_last_trace_check_round
 from fedlocal.runtime.tracing import trace
 from fedlocal.runtime.tracing.trace import (
     USER_CODE_LOCK,

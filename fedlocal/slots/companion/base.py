@@ -6,8 +6,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from fedlocal.slots.component import Component
-from fedlocal.slots.guarantees import Guarantee, View
+from fedlocal.slots.component import Component, Guarantee, View
 from fedlocal.vectors.trees import Tree
 
 

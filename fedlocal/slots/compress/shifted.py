@@ -12,12 +12,11 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.capabilities import TracksDirection
+from fedlocal.slots.component import Guarantee
 from fedlocal.slots.compress.base import Compressor, Field, OptionalField
-from fedlocal.slots.compress.event_trigger import Triggered
-from fedlocal.slots.compress.feedback import ErrorFeedback, has_error_feedback
+from fedlocal.slots.compress.feedback import ErrorFeedback, Triggered, has_error_feedback
 from fedlocal.slots.compress.quantise import TernGrad
 from fedlocal.slots.compress.wrappers import CompressorWrapper, PerLayer
-from fedlocal.slots.guarantees import Guarantee
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import Tree, is_absent, select, tree_map
 

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.capabilities import Elementwise
+from fedlocal.slots.component import Guarantee
 from fedlocal.slots.compress.base import Compressor
-from fedlocal.slots.guarantees import Guarantee
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 

@@ -18,13 +18,16 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots.component import is_shipped_with_fedlocal
+from fedlocal.slots.component import Guarantee, Round, is_shipped_with_fedlocal
 from fedlocal.slots.compress.base import Compressor
-from fedlocal.slots.compress.stable_rate import compute_stable_rate
+from fedlocal.slots.compress.stable_rate import (
+    HasInstabilities,
+    Instability,
+    biases_updates,
+    compute_stable_rate,
+)
 from fedlocal.slots.correction.base import Correction
 from fedlocal.slots.correction.chain import Chain, list_corrections
-from fedlocal.slots.guarantees import Guarantee, Round
-from fedlocal.slots.stability import HasInstabilities, Instability, biases_updates
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import Tree
 

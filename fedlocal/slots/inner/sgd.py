@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.capabilities import MatchesTorchOptimizer
-from fedlocal.slots.guarantees import Guarantee
+from fedlocal.slots.component import Guarantee
 from fedlocal.slots.inner.base import (
     BROKEN_BY_BUFFERS,
     SGD,

@@ -9,9 +9,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.slots.capabilities import Delegates, ReadsSums
-from fedlocal.slots.component import find_custom_components
+from fedlocal.slots.component import Guarantee, Round, find_custom_components
 from fedlocal.slots.compress.base import OptionalField
-from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.inner.base import BROKEN_BY_BUFFERS, InnerOptimiser
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import ParamSpec, Tree, leaves, unflatten_like, weighted_mean

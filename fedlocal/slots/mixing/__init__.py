@@ -11,18 +11,17 @@ from fedlocal.slots.mixing.base import (
 )
 from fedlocal.slots.mixing.gossip import CompressedGossip, Cooperative
 from fedlocal.slots.mixing.graph import as_graph, check_graph, describe, spectral_gap
-from fedlocal.slots.mixing.graph_kinds import ErdosRenyi, Given, Graph, RandomPairs
 from fedlocal.slots.mixing.private import (
     AdaptivelyClippedMean,
     MeanOfNoisyChanges,
     PrivateMean,
     TreeMean,
 )
-from fedlocal.slots.mixing.robust.base import RobustRule
+from fedlocal.slots.mixing.robust.base import Bucketing, NearestNeighbourMixing, RobustRule
 from fedlocal.slots.mixing.robust.clipping import CenteredClipping, FLTrust, NormBound
 from fedlocal.slots.mixing.robust.krum import Bulyan, Krum, MultiKrum
 from fedlocal.slots.mixing.robust.median import GeometricMedian, Median, TrimmedMean
-from fedlocal.slots.mixing.robust.pre_aggregation import Bucketing, NearestNeighbourMixing
+from fedlocal.slots.mixing.topology import ErdosRenyi, Given, Graph, RandomPairs
 
 __all__ = [
     "AdaptivelyClippedMean",

@@ -32,9 +32,9 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.capabilities import Elementwise, SendsStartModel
+from fedlocal.slots.component import Guarantee, Round, Switches
 from fedlocal.slots.compress import Contractive, contraction, has_error_feedback
 from fedlocal.slots.compress.base import Compressor
-from fedlocal.slots.guarantees import Guarantee, Round, Switches
 from fedlocal.slots.mixing.base import OwnModels
 from fedlocal.slots.mixing.graph import (
     TOLERANCE,
@@ -45,7 +45,7 @@ from fedlocal.slots.mixing.graph import (
     describe,
     spectral_gap,
 )
-from fedlocal.slots.mixing.graph_kinds import Graph
+from fedlocal.slots.mixing.topology import Graph
 from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.trees import ParamSpec
 

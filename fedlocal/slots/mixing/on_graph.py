@@ -18,11 +18,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.slots.capabilities import EncodesMessages, RunsOnClients
-from fedlocal.slots.guarantees import Guarantee, Round
-from fedlocal.slots.mixing.base import OwnModels
+from fedlocal.slots.capabilities import EncodesMessages
+from fedlocal.slots.component import Guarantee, Round
+from fedlocal.slots.mixing.base import OwnModels, RunsOnClients
 from fedlocal.slots.mixing.graph import build_adjacency, describe
-from fedlocal.slots.mixing.graph_kinds import Graph
+from fedlocal.slots.mixing.topology import Graph
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.rng import Purpose, create_generator

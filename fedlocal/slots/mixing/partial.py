@@ -6,13 +6,12 @@ from typing import Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots.capabilities import KeepsLocalModel
+from fedlocal.slots.component import Guarantee, Round
 from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.compress.masked import Mask, Masked
-from fedlocal.slots.guarantees import Guarantee, Round
-from fedlocal.slots.mixing.base import WeightedMean
+from fedlocal.slots.compress.stable_rate import HasInstabilities, Instability, adds_large_noise
+from fedlocal.slots.mixing.base import KeepsLocalModel, WeightedMean
 from fedlocal.slots.outer.base import OuterOptimiser
-from fedlocal.slots.stability import HasInstabilities, Instability, adds_large_noise
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import Tree, select, tree_map, weighted_mean

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.capabilities import ReadsClippedSum
-from fedlocal.slots.guarantees import Guarantee, Round, Updates
+from fedlocal.slots.component import Guarantee, Round, Updates
 from fedlocal.slots.mixing.base import Screening
 from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.rng import Purpose, SecretKey, create_generator

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.slots.guarantees import Guarantee, Round
+from fedlocal.slots.component import Guarantee, Round
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer

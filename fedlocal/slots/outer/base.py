@@ -12,8 +12,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.capabilities import Elementwise
-from fedlocal.slots.component import Component
-from fedlocal.slots.guarantees import Guarantee, Round
+from fedlocal.slots.component import Component, Guarantee, Round
 from fedlocal.slots.inner.base import Rate
 from fedlocal.slots.inner.sgd import check_momentum, check_nesterov
 from fedlocal.utils.checks import check_number

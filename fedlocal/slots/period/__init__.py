@@ -1,13 +1,13 @@
 """Periods: the number of local steps between two synchronizations."""
 
 from fedlocal.slots.period.adaptive import AdaComm, BySpeed, Grace, Quorum
-from fedlocal.slots.period.base import Period
-from fedlocal.slots.period.schedules import (
+from fedlocal.slots.period.base import (
     ConstantPeriod,
     Epochs,
     FixedTime,
     GapSet,
     GeometricPeriod,
+    Period,
     StepPeriod,
     SwitchPeriod,
     check_period,

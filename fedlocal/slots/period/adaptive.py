@@ -13,9 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.slots.capabilities import EndsAtQuorum, GroupsArrivals, ScalesSteps
-from fedlocal.slots.guarantees import Guarantee
-from fedlocal.slots.period.base import Period
-from fedlocal.slots.period.schedules import check_period, period_of
+from fedlocal.slots.component import Guarantee
+from fedlocal.slots.period.base import Period, check_period, period_of
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import Tree

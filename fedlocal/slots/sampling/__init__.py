@@ -5,12 +5,14 @@ from fedlocal.slots.sampling.base import (
     Attendance,
     Candidates,
     Choice,
+    Fixed,
+    PoissonSampling,
+    RoundRobin,
     Sampling,
     UniformSampling,
     cohort_size,
     smallest,
 )
-from fedlocal.slots.sampling.simple import Fixed, PoissonSampling, RoundRobin
 
 __all__ = [
     "Attendance",

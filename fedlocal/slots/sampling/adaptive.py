@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple, get_args
 import numpy as np
 
 from fedlocal.slots.capabilities import IgnoresSeconds
-from fedlocal.slots.guarantees import Guarantee
+from fedlocal.slots.component import Guarantee
 from fedlocal.slots.sampling.base import (
     Attendance,
     Candidates,

@@ -8,7 +8,7 @@ Virus scanners, indexers and synchronized folders open new files for moments.
 import errno
 import os
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -141,9 +141,3 @@ def _retry_while_busy(operation: Callable[[], object]) -> None:
             return
         sleep(seconds)
     operation()
-
-
-def uses_differential_privacy(config: Mapping[Any, Any]) -> bool:
-    """Return whether a run configuration enables differential privacy."""
-    privacy = config.get("privacy")
-    return isinstance(privacy, Mapping) and not str(privacy.get("_target_")).endswith(".nothing")

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from fedlocal.cli.check import cases, comparison, report, speed
+from fedlocal.cli.check import cases, report, speed
+from fedlocal.cli.check import report as comparison
 from fedlocal.cli.check.cases import (
     DeviceTestCase,
     list_all_cases,
@@ -19,7 +20,7 @@ from fedlocal.cli.check.cases import (
     write_synthetic_data_files,
 )
 from fedlocal.cli.check.command import main
-from fedlocal.cli.check.comparison import compare_with_cpu
+from fedlocal.cli.check.report import compare_with_cpu
 from fedlocal.cli.check.speed import track_peak_memory
 from fedlocal.runtime.tracing import backends
 from tests.support import fake_cuda

@@ -4,8 +4,7 @@ import json
 
 import pytest
 
-from fedlocal import Method
-from fedlocal.report.runs import read_runs
+from fedlocal import Method, read_runs
 from fedlocal.report.selection.baselines import filter_runs
 from tests.support.report.tables import report
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture

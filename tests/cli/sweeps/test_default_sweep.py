@@ -11,12 +11,12 @@ from torch.utils.data import DataLoader
 
 import fedlocal
 import partitions
+from fedlocal import read_rows, read_runs
 from fedlocal.builders.run import build
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.report.ranking import rank_configurations
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_rows, read_runs
-from fedlocal.runs.callbacks import checkpoints
+from fedlocal.runs import driver
 from fedlocal.settings.compose import compose
 from tests.support.released import find_stored
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
@@ -161,16 +161,16 @@ def test_the_opening_lines_say_how_many_clients_were_filled(cli):
 @pytest.mark.parametrize(("every", "saved"), [(100, [3, 6]), (0, [])])
 def test_a_checkpoint_follows_ten_minutes_without_one(cli, monkeypatch, every, saved):
     minutes, rounds = [0], []
-    on_round = checkpoints.Checkpoints.on_round
+    on_round = driver.Checkpoints.on_round
 
     def pass_four_minutes(self, run):
         minutes[0] += 4
         on_round(self, run)
 
-    monkeypatch.setattr(checkpoints.Checkpoints, "on_round", pass_four_minutes)
-    monkeypatch.setattr(checkpoints, "monotonic", lambda: 60 * minutes[0])
+    monkeypatch.setattr(driver.Checkpoints, "on_round", pass_four_minutes)
+    monkeypatch.setattr(driver, "monotonic", lambda: 60 * minutes[0])
     monkeypatch.setattr(
-        checkpoints,
+        driver,
         "save_checkpoint",
         lambda _, one, journal: rounds.append(len(one.progress.history)),
     )

@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 from fedlocal.jobs.provenance import load_origin
-from fedlocal.jobs.tracker_labels import format_config_label
+from fedlocal.jobs.run import format_config_label
 from fedlocal.report.command import main as report
 from fedlocal.settings.compose import compose
 from fedlocal.utils.files.folder_lock import lock_folder

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from fedlocal import read_runs
 from fedlocal.cli.sweeps import keys as sweep_keys
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.utils.files.reading import read_json
 from hydra_plugins.fedlocal_sweeps import LocalLauncher

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
+from fedlocal import read_runs
 from fedlocal.cli.sweeps.keys import drop_target_from_builtin_jobs
 from fedlocal.report import write
 from fedlocal.report.command import main as report
 from fedlocal.report.figures.plots import draw_training_curves
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.tabular.csv_files import tabulate_runs
 from fedlocal.rounds import single_round

@@ -10,8 +10,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from fedlocal import read_runs
 from fedlocal.report.command import main as report
-from fedlocal.report.runs import read_runs
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import cells
 

@@ -11,14 +11,13 @@ from torch.utils.data import DataLoader
 import fedlocal
 import partitions
 import strategies as s
+from fedlocal import Vmapped, replay
 from fedlocal.builders.run import build
-from fedlocal.runs.results.retimed import replay
-from fedlocal.runtime import Vmapped
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.mixing import TrimmedMean
-from fedlocal.slots.mixing.gradient_step import GradientStep, PooledGradientStep
+from fedlocal.slots.mixing.server_steps import GradientStep, PooledGradientStep
 from tests.support.large_cohorts import as_if_large
 from tests.support.problems.batch_sizes import (
     BY_BATCH,

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from fedlocal import Clients
 from fedlocal.data.clients.batches import LARGE_POOL_SIZE
-from partitions.redundant import redundant
+from partitions import redundant
 from partitions.statistics import credit
 
 

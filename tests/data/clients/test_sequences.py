@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
+from fedlocal import Clients
 from fedlocal.data.clients import sequences
-from fedlocal.data.clients.clients import Clients
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.data.clients.sequences import BatchSequences
 from fedlocal.data.lazy.loader_options import LoaderOptions

@@ -5,10 +5,9 @@ import torch
 from torch.utils.data import IterableDataset
 
 import strategies
-from fedlocal import Evaluate, Method
-from fedlocal.data import memory_check
+from fedlocal import Evaluate, LabelFlip, Method
+from fedlocal.data import arrays
 from fedlocal.data.lazy import inputs
-from fedlocal.rounds.attacks import LabelFlip
 from tests.support.data.streamed_sets import Noisy, simulate
 from tests.support.methods.problem import TEST
 
@@ -89,7 +88,7 @@ def test_a_dataset_that_will_not_fit_is_refused_before_it_is_read(strategy):
 def test_a_full_device_names_the_key():
     with (
         pytest.raises(torch.OutOfMemoryError) as raised,
-        memory_check.suggest_streaming_on_oom(9e9),
+        arrays.suggest_streaming_on_oom(9e9),
     ):
         raise torch.OutOfMemoryError("CUDA out of memory")
     assert (

@@ -7,10 +7,8 @@ from torch.utils.data import ConcatDataset, Subset
 
 import fedlocal
 import strategies
-from fedlocal import Evaluate
-from fedlocal.objective.augment import CropFlip
-from fedlocal.rounds.attacks import LabelFlip
-from fedlocal.runtime import Vmapped, execution_plan
+from fedlocal import CropFlip, Evaluate, LabelFlip, Vmapped
+from fedlocal.runtime import execution_plan
 from fedlocal.slots.mixing import FLTrust
 from tests.support import fake_cuda
 from tests.support.choices import sample

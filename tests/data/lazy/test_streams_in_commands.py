@@ -11,7 +11,7 @@ import psutil
 import pytest
 from safetensors.torch import load_file
 
-from fedlocal.report.runs import read_rows
+from fedlocal import read_rows
 from tests.support.data.streamed_sets import write_images
 from tests.support.flower.saved_models import (
     are_equal,

@@ -12,9 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import strategies
-from fedlocal import Method
-from fedlocal.data.clients.clients import Clients
-from fedlocal.runtime import Vmapped
+from fedlocal import Clients, Method, Vmapped
 from tests.support.data.streamed_sets import Noisy, simulate
 from tests.support.methods.problem import BATCH, SEED, TEST, create_mlp, draw_clients, drop_times
 

@@ -10,7 +10,7 @@ from fedlocal.builders.run import build
 from fedlocal.data import csv, digits
 from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS
 from fedlocal.data.tables.public import read_public_column_metadata
-from fedlocal.data.tables.public_template import build_column_metadata_template
+from fedlocal.data.tables.source import build_column_metadata_template
 from fedlocal.settings.compose import compose
 
 pytestmark = pytest.mark.extended

@@ -8,8 +8,9 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedlocal.data.tables.files import examples, layout, parsing
+from fedlocal.data.tables.files import layout, parsing
 from fedlocal.data.tables.files import layout as header
+from fedlocal.data.tables.files import parsing as examples
 from fedlocal.data.tables.files.frames import read_table_file
 from fedlocal.data.tables.fitting import Category
 from tests.support.data.files import written

@@ -21,7 +21,7 @@ from fedlocal.data.windows.lazy_windows import fingerprint_windows, select_rows_
 from fedlocal.data.windows.window_source import TokenStream, WindowSource
 from fedlocal.objective.checks.rowwise_check import is_mean_over_examples
 from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
-from fedlocal.runtime.tracing.kernel_needs import insert_index_after_file_reads
+from fedlocal.runtime.tracing.layouts import insert_index_after_file_reads
 from fedlocal.runtime.tracing.trace import trace_function
 from tests.support import fake_cuda
 

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from fedlocal.flower.deploy.folders import create_deployment
-from fedlocal.flower.deploy.proxy import get_software_versions
+from fedlocal.flower.host.software import get_software_versions
 
 HOST = "127.0.0.1"
 

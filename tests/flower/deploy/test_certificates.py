@@ -13,14 +13,13 @@ from fedlocal.flower.deploy import certificates
 from fedlocal.flower.deploy.certificates import (
     certificate_to_pem,
     create_certificate_authority,
-    derive_public_key,
-    generate_node_key_pair,
     is_signed_by,
     issue_server_certificate,
     key_to_pem,
     list_hosts,
     load_credentials,
 )
+from fedlocal.flower.protocol.roster import derive_public_key, generate_node_key_pair
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ import httpx
 import pytest
 from flwr.supernode import fleet_http_connection
 
-from fedlocal.flower.deploy.connection_retries import patch_connection_retries
+from fedlocal.flower.deploy.flower_patches import patch_connection_retries
 from tests.support.deploy.commands import findings, set_node
 
 

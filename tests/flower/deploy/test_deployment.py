@@ -22,8 +22,8 @@ from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.doctor import diagnose_folder
 from fedlocal.flower.deploy.folders import create_deployment, renew_certificate
 from fedlocal.flower.deploy.machine_settings import load_node_settings
-from fedlocal.flower.deploy.processes import MARKER_VARIABLE, find_processes_by_env_tag
-from fedlocal.flower.host.isolation import find_free_port
+from fedlocal.flower.deploy.processes import find_processes_by_env_tag
+from fedlocal.flower.host.isolation import MARKER_VARIABLE, find_free_port
 from fedlocal.flower.node.worker import PROC
 from tests.support.deploy.loopback import LocalDeployment
 from tests.support.flower import parity

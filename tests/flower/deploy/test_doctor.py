@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from fedlocal.flower.deploy import certificates, checks, doctor
+from fedlocal.flower.deploy.checks import query_superlink
 from fedlocal.flower.deploy.folders import create_deployment, renew_certificate
-from fedlocal.flower.deploy.network_checks import query_superlink
-from fedlocal.flower.deploy.proxy import get_software_versions
+from fedlocal.flower.host.software import get_software_versions
 from tests.support.deploy.commands import (
     findings,
     served,

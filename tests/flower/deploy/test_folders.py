@@ -7,7 +7,7 @@ from os.path import abspath
 
 import pytest
 
-from fedlocal.flower.deploy.certificates import derive_public_key, list_hosts
+from fedlocal.flower.deploy.certificates import list_hosts
 from fedlocal.flower.deploy.folders import (
     create_deployment,
     list_node_folders,
@@ -16,6 +16,7 @@ from fedlocal.flower.deploy.folders import (
     renew_certificate,
 )
 from fedlocal.flower.deploy.machine_settings import load_node_settings, load_port
+from fedlocal.flower.protocol.roster import derive_public_key
 
 
 def modes(folder):

@@ -8,7 +8,7 @@ from threading import Thread
 
 import pytest
 
-from fedlocal.flower.deploy.network_checks import check_reachable, fetch_superlink_info
+from fedlocal.flower.deploy.checks import check_reachable, fetch_superlink_info
 from fedlocal.flower.deploy.proxy_server import STARTING_SECONDS
 from tests.support.deploy import http_proxy
 from tests.support.deploy.hosts import ADDRESS, LINK, deployed_hosts, ip

@@ -11,7 +11,7 @@ from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.folders import list_public_key_files, list_site_names
 from fedlocal.flower.deploy.machine_settings import load_node_settings
 from fedlocal.flower.deploy.manager import RunManager
-from fedlocal.flower.deploy.run_sites import list_original_sites
+from fedlocal.flower.deploy.membership import list_original_sites
 from fedlocal.flower.deploy.submissions import (
     SUBMITTED,
     Submission,

@@ -10,7 +10,7 @@ from flwr.supercore.inflatable.inflatable_object import get_object_tree
 from flwr.supercore.object_store.sql_object_store import SqlObjectStore
 from flwr.superlink.federation import NoOpFederationManager
 
-from fedlocal.flower.deploy.message_storage import patch_message_storage
+from fedlocal.flower.deploy.flower_patches import patch_message_storage
 from fedlocal.flower.host.flower_internals import set_id_from_content, use_server_identity
 
 TARGET = "store_message_and_object_tree"

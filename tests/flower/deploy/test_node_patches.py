@@ -15,7 +15,10 @@ from flwr.supernode import fleet_http_connection
 from flwr.supernode import start_client_internal as node
 from flwr.supernode.fleet_http_client import FleetHttpClient
 
-from fedlocal.flower.deploy import flower_patches, node_polling, task_signal, upload_timeouts
+from fedlocal.flower.deploy import flower_patches
+from fedlocal.flower.deploy import flower_patches as node_polling
+from fedlocal.flower.deploy import flower_patches as task_signal
+from fedlocal.flower.deploy import flower_patches as upload_timeouts
 
 TARGETS = {
     "_pull_and_store_message": node,

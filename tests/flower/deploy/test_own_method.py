@@ -9,9 +9,15 @@ from pathlib import Path
 import pytest
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 
-from fedlocal.flower.deploy.allow.admission import CLIENT_TASK, Bundle, Task, check_task_allowed
+from fedlocal import read_rows
+from fedlocal.flower.deploy.allow.admission import (
+    CLIENT_TASK,
+    Bundle,
+    Task,
+    check_task_allowed,
+    run_client_app_if_allowed,
+)
 from fedlocal.flower.deploy.allow.overrides import check_overrides, parse_literal_overrides
-from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
 from fedlocal.flower.deploy.allow.rules import (
     NotAllowed,
     SiteAllowlist,
@@ -23,7 +29,6 @@ from fedlocal.flower.deploy.machine_settings import get_default_node_folders
 from fedlocal.flower.deploy.manager import manage_runs_in_background
 from fedlocal.flower.host.flower_internals import use_server_identity
 from fedlocal.flower.protocol.refusals import decode_refusal
-from fedlocal.report.runs import read_rows
 from fedlocal.utils.files.run_layout import CLIENT_MODELS, MODEL
 from tests.support.deploy.hosts import DEPLOY
 from tests.support.deploy.loopback import LocalDeployment

@@ -7,7 +7,8 @@ from urllib.parse import unquote
 
 import pytest
 
-from fedlocal.flower.deploy.proxy import get_software_versions, restrict_remote_api_access
+from fedlocal.flower.deploy.proxy_server import restrict_remote_api_access
+from fedlocal.flower.host.software import get_software_versions
 
 HERE = ("127.0.0.1", 5000)
 

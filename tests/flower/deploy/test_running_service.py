@@ -8,12 +8,17 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from fedlocal.flower.deploy import node_status
-from fedlocal.flower.deploy.node_status import find_supernode, format_restart_advice
-from fedlocal.flower.deploy.status import format_superlink_status, read_superlink_status
+from fedlocal import __version__
+from fedlocal.flower.deploy import status
+from fedlocal.flower.deploy.status import (
+    find_supernode,
+    format_restart_advice,
+    format_superlink_status,
+    read_superlink_status,
+)
 from fedlocal.utils.files.folder_lock import lock_folder
 from fedlocal.utils.files.run_layout import LOCK
-from fedlocal.utils.source_code import __version__, get_version_with_source_hash
+from fedlocal.utils.source_code import get_version_with_source_hash
 from tests.support.deploy.commands import called, findings, served
 
 pytestmark = pytest.mark.extended
@@ -57,7 +62,7 @@ def test_a_node_without_a_lock_is_found_by_its_process(deployment, tmp_path, cap
     node = deployment / "nodes/0"
     source = tmp_path / "version.py"
     source.touch()
-    monkeypatch.setattr(node_status, "list_source_files", lambda: [source])
+    monkeypatch.setattr(status, "list_source_files", lambda: [source])
     command = [sys.executable, "-S", "-c", "print(flush=True); open(0).read()", "flower-supernode"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, env={"FLWR_HOME": str(node / "flwr")}, **pipes) as process:

@@ -12,8 +12,9 @@ import pytest
 from packaging.requirements import Requirement
 
 from fedlocal import __version__
-from fedlocal.flower.deploy import command, constraints, doctor
+from fedlocal.flower.deploy import command, doctor
 from fedlocal.flower.deploy.membership import create_site_with_join_request
+from fedlocal.flower.host import software
 from tests.support.deploy.commands import called, findings, served
 from tests.support.paths import ROOT
 
@@ -21,16 +22,16 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 
 def test_direct_dependencies_are_pinned_without_local_suffixes(monkeypatch):
-    monkeypatch.setattr(constraints, "version", lambda _: "1.2+cpu")
-    lines = {one for one in constraints.format_pip_constraints().splitlines() if one[0] != "#"}
+    monkeypatch.setattr(software, "version", lambda _: "1.2+cpu")
+    lines = {one for one in software.format_pip_constraints().splitlines() if one[0] != "#"}
     project = PROJECT["project"]
     direct = sum(project["optional-dependencies"].values(), project["dependencies"])
     assert lines == {f"fedlocal=={__version__}", *(f"{Requirement(r).name}==1.2" for r in direct)}
 
 
 def test_a_clone_without_metadata_is_pinned(monkeypatch):
-    monkeypatch.setattr(constraints, "requires", Mock(side_effect=PackageNotFoundError))
-    assert re.findall("(.*)==", constraints.format_pip_constraints()) == [
+    monkeypatch.setattr(software, "requires", Mock(side_effect=PackageNotFoundError))
+    assert re.findall("(.*)==", software.format_pip_constraints()) == [
         "fedlocal",
         "flwr",
         "torch",
@@ -79,7 +80,7 @@ def test_the_remedies_for_old_pins_work(deployment, superlink_like, capsys):
 
 
 def test_only_extras_may_be_absent(deployment, monkeypatch):
-    monkeypatch.setattr(constraints, "version", Mock(side_effect=PackageNotFoundError))
+    monkeypatch.setattr(software, "version", Mock(side_effect=PackageNotFoundError))
     text = findings(deployment)["versions"].text
     assert "numpy is not installed here" in text and "openpyxl" not in text
 

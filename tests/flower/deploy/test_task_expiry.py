@@ -3,7 +3,9 @@
 import pytest
 from flwr.supercore.corestate.sql_corestate import SqlCoreState
 
-from fedlocal.flower.deploy import flower_patches, message_storage, task_expiry
+from fedlocal.flower.deploy import flower_patches
+from fedlocal.flower.deploy import flower_patches as message_storage
+from fedlocal.flower.deploy import flower_patches as task_expiry
 
 TARGET = "_cleanup_expired_task_tokens"
 

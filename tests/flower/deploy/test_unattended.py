@@ -12,8 +12,8 @@ import psutil
 import pytest
 
 import fedlocal
+from fedlocal import __version__
 from fedlocal.flower.deploy.allow.rules import compute_app_hash
-from fedlocal.utils.source_code import __version__
 from tests.support.deploy.hosts import LINK, deployed_hosts
 from tests.support.deploy.jobs import (
     DIGITS,

@@ -5,10 +5,10 @@ from datetime import datetime
 
 import pytest
 
+from fedlocal import read_rows
 from fedlocal.flower.deploy import checks
 from fedlocal.flower.host.event_log import append_event, record_warnings_and_errors
 from fedlocal.flower.protocol.transport import NodesMissing
-from fedlocal.report.runs import read_rows
 from tests.support.flower.lab import NAMES, Lab
 
 pytestmark = pytest.mark.extended

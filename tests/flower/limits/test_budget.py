@@ -27,7 +27,7 @@ from fedlocal.flower.protocol.records import compute_checksum
 from fedlocal.flower.protocol.refusals import STALE_MODEL, BudgetSpent, Declined, encode_refusal
 from fedlocal.flower.protocol.transport import NodesMissing
 from fedlocal.objective import Objective
-from fedlocal.runs.results.model_privacy import read_dp_guarantee
+from fedlocal.runs.results.tensor_files import read_dp_guarantee
 from fedlocal.settings.errors import ConfigError
 from tests.support.flower.ruled_lab import PRIVATE, PUBLIC, compute_filter_epsilon, write_budget
 from tests.support.flower.traffic import SECURE, site_of

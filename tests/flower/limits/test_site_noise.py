@@ -10,12 +10,12 @@ import pytest
 from PIL import Image
 from scipy import stats
 
+from fedlocal import read_rows
 from fedlocal.flower.node.node import Node
 from fedlocal.flower.protocol.transport import NodesMissing
-from fedlocal.objective.randomness import random_ops
-from fedlocal.report.runs import read_rows
-from fedlocal.rounds.privacy.sites import SiteAccount
-from fedlocal.runs.results.model_privacy import read_dp_guarantee
+from fedlocal.objective.steps import private_gradients
+from fedlocal.rounds.privacy.example import SiteAccount
+from fedlocal.runs.results.tensor_files import read_dp_guarantee
 from fedlocal.settings.errors import ConfigError
 from tests.support.flower.lab import NAMES, ROWS
 from tests.support.flower.ruled_lab import PRIVATE, write_budget
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.extended
 def keys(monkeypatch):
     """Replace the system's keys by seeded ones, so that statistical tests cannot fail by chance."""
     source = random.Random(0)
-    monkeypatch.setattr(random_ops, "os", SimpleNamespace(urandom=source.randbytes))
+    monkeypatch.setattr(private_gradients, "os", SimpleNamespace(urandom=source.randbytes))
     return source
 
 
@@ -65,13 +65,13 @@ def lose_replies(lab, count):
 
 def test_the_draws_are_chacha20(monkeypatch):
     """The stream of a zero key and nonce is test vector 1 of RFC 8439, appendix A.1."""
-    monkeypatch.setattr(random_ops, "os", SimpleNamespace(urandom=bytes))
-    words = random_ops.SecretRandom().draw_integers(2, 64)
+    monkeypatch.setattr(private_gradients, "os", SimpleNamespace(urandom=bytes))
+    words = private_gradients.SecretRandom().draw_integers(2, 64)
     assert words.astype("<i8").tobytes().hex() == "76b8e0ada0f13d90405d6ae55386bd28"
 
 
 def test_batches_are_poisson_samples(keys):
-    batches = [random_ops.SecretRandom().draw_subset(50, 0.2) for _ in range(4000)]
+    batches = [private_gradients.SecretRandom().draw_subset(50, 0.2) for _ in range(4000)]
     sizes = [*map(len, batches)]
     assert (np.mean(sizes), np.var(sizes)) == pytest.approx((10, 8), rel=0.05)
     assert np.bincount(np.concatenate(batches)) / 4000 == pytest.approx([0.2] * 50, abs=0.025)
@@ -99,7 +99,7 @@ def test_each_site_adds_the_noise_that_the_report_states(lab, keys, uploads):
     ids=["no budget", "budget"],
 )
 def test_a_step_is_the_clipped_sum_over_the_expected_size(lab, uploads, monkeypatch, rules):
-    secret, rates = random_ops.SecretRandom, []
+    secret, rates = private_gradients.SecretRandom, []
     normal, chosen = secret.draw_normal, np.array([0, 3, 4, 9, 19])
     monkeypatch.setattr(secret, "draw_normal", lambda *given: 0 * normal(*given) + 1)
     monkeypatch.setattr(secret, "draw_subset", lambda _, *given: rates.append(given) or chosen)

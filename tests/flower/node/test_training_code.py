@@ -2,12 +2,12 @@
 
 import pytest
 
+from fedlocal import read_rows
 from fedlocal.builders.run import build
 from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.jobs.run import run_job
-from fedlocal.report.runs import read_rows
 from fedlocal.settings.compose import build_run_metadata, compose
 from tests.support.flower import site_examples, training_code
 from tests.support.run_folders import drop_wall_time, read_bits

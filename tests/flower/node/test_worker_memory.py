@@ -12,17 +12,23 @@ import numpy as np
 import pytest
 from flwr.app import RecordDict
 
+from fedlocal import RoundPlan
 from fedlocal.builders.run import build
 from fedlocal.flower.client_app import HANDLER_ENTRY_POINT
 from fedlocal.flower.node.request import NodeRequest, OwnSite
 from fedlocal.flower.node.worker import PROC, call_in_worker
-from fedlocal.flower.protocol.closing import encode_global_model, encode_run_end_notice
 from fedlocal.flower.protocol.handshake import encode_handshake
-from fedlocal.flower.protocol.records import Delivery, RunSpec, TrainRequest, encode_train_request
+from fedlocal.flower.protocol.records import (
+    Delivery,
+    RunSpec,
+    TrainRequest,
+    encode_global_model,
+    encode_run_end_notice,
+    encode_train_request,
+)
 from fedlocal.flower.protocol.refusals import decode_refusal
 from fedlocal.flower.protocol.run_comparison import digest_run_setup
 from fedlocal.rounds.messages.payload import pack_broadcast
-from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.settings.compose import compose
 

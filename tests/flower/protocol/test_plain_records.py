@@ -3,15 +3,14 @@
 import pytest
 from flwr.app import ConfigRecord, RecordDict
 
-from fedlocal.flower import client_app, server_app
-from fedlocal.flower.deploy.processes import MARKER_VARIABLE
+from fedlocal.flower import client_app, run_in_process, server_app
+from fedlocal.flower.host.isolation import MARKER_VARIABLE
 from fedlocal.flower.protocol.plain_records import (
     MAX_INLINE_BYTES,
     inline_payloads,
     restore_inlined_payloads,
 )
 from fedlocal.flower.protocol.records import decode_reply, encode_reply
-from fedlocal.flower.user_app.inprocess import run_in_process
 
 
 @pytest.mark.parametrize("size", [0, 7, MAX_INLINE_BYTES, MAX_INLINE_BYTES + 1])

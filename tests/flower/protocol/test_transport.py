@@ -8,8 +8,7 @@ from flwr.app import RecordDict
 from flwr.common import constant
 
 from fedlocal.flower import server_app
-from fedlocal.flower.host.flower_internals import use_server_identity
-from fedlocal.flower.host.wire_numbers import SUPERLINK_NODE_ID, ErrorCode
+from fedlocal.flower.host.flower_internals import SUPERLINK_NODE_ID, ErrorCode, use_server_identity
 from fedlocal.flower.protocol.handshake import encode_handshake_reply
 from fedlocal.flower.protocol.records import RunSpec
 from fedlocal.flower.protocol.refusals import (

@@ -8,12 +8,16 @@ import pandas as pd
 import pytest
 import torch
 
-from fedlocal.flower.deploy.membership import install_trusted_roster, revoke_sites
-from fedlocal.flower.deploy.run_sites import describe_roster_needed_to_resume, list_run_sites
+from fedlocal import load_ledger
+from fedlocal.flower.deploy.membership import (
+    describe_roster_needed_to_resume,
+    install_trusted_roster,
+    list_run_sites,
+    revoke_sites,
+)
 from fedlocal.flower.deploy.submissions import Submission
 from fedlocal.flower.protocol.transport import NodesMissing
 from fedlocal.flower.server import masked_population, server_run
-from fedlocal.rounds.ledger import load_ledger
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.settings.errors import ConfigError
 from tests.support.flower.lab import ROWS, Lab

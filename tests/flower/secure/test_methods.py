@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from fedlocal import read_rows
 from fedlocal.builders.run import build
 from fedlocal.flower import FedLocal
 from fedlocal.flower.secure.maskable import check_supports_secure_aggregation
-from fedlocal.report.runs import read_rows
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError
 from tests.support.flower.lab import ADAPTED

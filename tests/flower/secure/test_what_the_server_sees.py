@@ -5,10 +5,10 @@ import json
 import numpy as np
 import pytest
 
+from fedlocal import load_ledger
 from fedlocal.data.loaders.nodes import local_files
 from fedlocal.flower.node.node import Node
 from fedlocal.flower.protocol.transport import NodesMissing
-from fedlocal.rounds.ledger import load_ledger
 from tests.support.flower.site_numbers import find_numbers, record_numbers
 from tests.support.flower.traffic import masked_payloads, payload, run, site_of, step_of
 

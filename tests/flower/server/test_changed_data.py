@@ -4,9 +4,9 @@ import pickle
 
 import pytest
 
+from fedlocal import read_rows
 from fedlocal.flower.node.store import load_records
 from fedlocal.flower.protocol.transport import NodesMissing
-from fedlocal.report.runs import read_rows
 from fedlocal.settings.errors import ConfigError
 from tests.support.flower.lab import NAMES, write_table
 

@@ -7,12 +7,12 @@ from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from rich.filesize import decimal
 
 import fedlocal
+from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.protocol.plain_records import bytes_to_array, inline_payloads
 from fedlocal.flower.protocol.sites import PayloadCount, load_payload_byte_counts
 from fedlocal.flower.protocol.transport import NodesMissing, count_payload_bytes
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.utils.files.checksums import verify_checksum
 from fedlocal.utils.files.reading import FileRefused
 from fedlocal.utils.files.run_layout import STOP

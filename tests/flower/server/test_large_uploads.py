@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 import torch
 
+from fedlocal import Guard
 from fedlocal.flower.server import quorum, remote_population, round_requests
 from fedlocal.rounds import synchronous
-from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.simulation import init_run_state
 from strategies import fedadam, fedala, fednova, fedsmoo, scaffold
 from tests.support.choices import sample

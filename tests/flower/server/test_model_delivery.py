@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 import fedlocal
 from fedlocal.builders.run import build
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
-from fedlocal.runs.results.model_privacy import UNPROTECTED, read_dp_guarantee
+from fedlocal.runs.results.tensor_files import UNPROTECTED, read_dp_guarantee
 from fedlocal.settings.compose import compose
 from fedlocal.utils.files.run_layout import STOP
 from tests.support.data.chats import TURNS, chat, save_tokenizer, write

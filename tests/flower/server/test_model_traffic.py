@@ -8,9 +8,9 @@ import torch
 from rich.filesize import decimal
 from safetensors.torch import load_file
 
+from fedlocal import read_rows
 from fedlocal.builders.run import build
 from fedlocal.flower.protocol.transport import count_payload_bytes
-from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
 from fedlocal.settings.compose import compose

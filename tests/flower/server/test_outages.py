@@ -6,6 +6,7 @@ import json
 import pandas as pd
 import pytest
 
+from fedlocal import __version__, load_ledger
 from fedlocal.flower.node import handlers
 from fedlocal.flower.node import handlers as slot_responder
 from fedlocal.flower.protocol.refusals import (
@@ -15,10 +16,8 @@ from fedlocal.flower.protocol.refusals import (
 )
 from fedlocal.flower.protocol.sites import SUPERLINK_FAILED
 from fedlocal.flower.protocol.transport import NodesMissing
-from fedlocal.report.selection.unfinished import read_all_runs
-from fedlocal.rounds.ledger import load_ledger
+from fedlocal.report.runs import read_all_runs
 from fedlocal.settings.errors import ConfigError
-from fedlocal.utils.source_code import __version__
 from tests.support.flower.lab import NAMES
 
 pytestmark = pytest.mark.extended

@@ -6,6 +6,7 @@ import threading
 
 import pytest
 
+from fedlocal import read_rows
 from fedlocal.builders.run import build
 from fedlocal.flower.limits.required_settings import check_config_meets_site_rules
 from fedlocal.flower.limits.settings import Limits
@@ -14,11 +15,10 @@ from fedlocal.flower.node import handlers as slot_responder
 from fedlocal.flower.protocol import transport
 from fedlocal.flower.protocol.refusals import Declined
 from fedlocal.flower.protocol.transport import NodesMissing
-from fedlocal.flower.server.asynchrony.dispatcher import EventFile
+from fedlocal.flower.server.dispatcher import EventFile
 from fedlocal.flower.user_app.inprocess import InProcessGrid
-from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.callbacks import checkpoints
+from fedlocal.runs import driver
 from fedlocal.runs.results.run_result import build_global_or_mean_model
 from fedlocal.runs.trainers import run_to_completion
 from fedlocal.settings.compose import compose
@@ -226,7 +226,7 @@ def test_a_killed_server_keeps_its_order(shared, monkeypatch, overrides, place):
     # The fast site makes several exchanges between two checkpoints.
     delay_replies(shared, monkeypatch, north=1, south=8, west=11)
     append = EventFile.append
-    save = checkpoints.save_checkpoint
+    save = driver.save_checkpoint
     count = itertools.count(1)
 
     def append_event(file, event):
@@ -244,7 +244,7 @@ def test_a_killed_server_keeps_its_order(shared, monkeypatch, overrides, place):
     if place == "site":
         kill_at_update(shared, 8)
     elif place == "checkpoint":
-        monkeypatch.setattr(checkpoints, "save_checkpoint", save_checkpoint)
+        monkeypatch.setattr(driver, "save_checkpoint", save_checkpoint)
     else:
         monkeypatch.setattr(EventFile, "append", append_event)
     with pytest.raises(Killed):

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fedlocal.data.loaders.vision.image_stream import ImageFiles
+from fedlocal.data.loaders.vision.image_files import ImageFiles
 from fedlocal.flower.node.build import clear_node_caches
 from fedlocal.flower.node.node import Node
 from fedlocal.flower.protocol.transport import NodesMissing

@@ -8,13 +8,14 @@ import pytest
 from flwr.app import Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
+from fedlocal import read_rows, read_runs
+from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.node.node import Node
 from fedlocal.flower.protocol.transport import NodesMissing, read_last_error_line
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import InProcessGrid, run_in_process
+from fedlocal.flower.user_app.inprocess import InProcessGrid
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_rows, read_runs
 from fedlocal.runs.warnings_file import read_warnings
 from tests.support.flower.forked_engine import forked_engines  # noqa: F401 - fixture
 from tests.support.flower.stateful_code import read_hashes, write_stateful_code
@@ -73,7 +74,7 @@ def test_a_full_disk_of_the_server_is_one_line(cli, here, forked_engines, monkey
     def fail(*arguments):
         raise OSError(errno.ENOSPC, "full")
 
-    monkeypatch.setattr("fedlocal.runs.callbacks.checkpoints.save_checkpoint", fail)
+    monkeypatch.setattr("fedlocal.runs.driver.save_checkpoint", fail)
     assert "No space left on device. Fix this" in cli(*QUICK.split()).err.splitlines()[0]
 
 

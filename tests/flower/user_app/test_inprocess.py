@@ -11,7 +11,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
 import fedlocal.flower.user_app.inprocess as mailbox
-from fedlocal.flower.user_app.inprocess import InProcessGrid, run_in_process
+from fedlocal.flower import run_in_process
+from fedlocal.flower.user_app.inprocess import InProcessGrid
 from tests.support.flower.inprocess_counting import app_of, counted, counts, query, records
 
 RAISED, CRASHED = 2, 0

@@ -10,7 +10,8 @@ from flwr.app import Message, MetricRecord, RecordDict
 from flwr.serverapp import ServerApp
 from flwr.supercore.task_identity import TaskIdentity
 
-from fedlocal.flower.user_app.inprocess import InProcessGrid, run_in_process
+from fedlocal.flower import run_in_process
+from fedlocal.flower.user_app.inprocess import InProcessGrid
 from tests.support.flower.inprocess_counting import app_of, counted, counts, query
 
 

@@ -12,7 +12,7 @@ from flwr.server.strategy import FedAvg
 from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
 from flwr.serverapp import ServerApp
 
-from fedlocal.flower.user_app.inprocess import run_in_process
+from fedlocal.flower import run_in_process
 
 NODES, ROUNDS = 4, 2
 # Client p moves its model by p, and has p + 1 examples.

@@ -10,7 +10,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from fedlocal.flower.user_app.inprocess import run_in_process
+from fedlocal.flower import run_in_process
 
 pytestmark = pytest.mark.extended
 

@@ -20,8 +20,8 @@ from torch.nn.utils.prune import l1_unstructured
 import fedlocal
 import strategies
 from fedlocal.flower import local_round, run_in_process, strategy_of
-from fedlocal.flower.user_app.corrected_steps import StepSizeLog
 from fedlocal.flower.user_app.inprocess import faultless
+from fedlocal.flower.user_app.training_loop import StepSizeLog
 from fedlocal.slots.compress import Natural
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import FLTrust, Median

@@ -12,7 +12,7 @@ from fedlocal.cli.check.cases import (
     write_language_model,
     write_synthetic_data_files,
 )
-from fedlocal.cli.check.comparison import compare_with_cpu
+from fedlocal.cli.check.report import compare_with_cpu
 
 pytestmark = pytest.mark.extended
 

@@ -11,8 +11,8 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 import fedlocal
+from fedlocal import Loop, Vmapped
 from fedlocal.models import CausalLM
-from fedlocal.runtime import Loop, Vmapped
 from strategies import fedavg
 from tests.support.host_cuda.rounding import noise_generator, perturb_sums
 

@@ -7,7 +7,7 @@ import pytest
 from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import fedlocal
-from fedlocal.methods.errors import MethodError
+from fedlocal.utils.checks import MethodError
 from tests.support.data.batch_order import CLIENTS, X, simulate, take_batches
 
 

@@ -8,9 +8,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal import MAE, MSE, CrossEntropy, Evaluate, Huber, simulate
+from fedlocal import MAE, MSE, CrossEntropy, Evaluate, Huber, Vmapped, simulate
 from fedlocal.objective.losses import cross_entropy, squared_error
-from fedlocal.runtime import Vmapped
 from strategies import local_sgd
 from tests.support.usercode import plain
 

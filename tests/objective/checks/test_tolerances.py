@@ -8,9 +8,8 @@ from torch import nn
 from torch.backends import cudnn
 
 import fedlocal
-from fedlocal.objective.checks.model_traits import has_only_rounding_noise
 from fedlocal.objective.checks.rowwise_check import is_output_batch_independent
-from fedlocal.objective.checks.tolerances import record_numeric_precision
+from fedlocal.objective.checks.tolerances import has_only_rounding_noise, record_numeric_precision
 from fedlocal.objective.network.upcasting import enable_upcasting
 from strategies import fedavg
 

@@ -9,9 +9,9 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
 import fedlocal
+from fedlocal import Vmapped
 from fedlocal.objective.checks import batch_checks, gradient_check
 from fedlocal.objective.checks.dry_run import retry_with_smaller_batches, run_check_or_skip_on_oom
-from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing.traced_function import EagerReferenceCall
 from strategies import fedavg
 from tests.support.choices import sample

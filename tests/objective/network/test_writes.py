@@ -11,7 +11,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import fedlocal
-from fedlocal.runtime import Vmapped
+from fedlocal import Vmapped
 from strategies import ditto, local_sgd
 from tests.support.usercode import plain
 from tests.support.usercode.writers import (

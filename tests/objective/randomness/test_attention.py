@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from fedlocal import simulate
-from fedlocal.objective.randomness.keyed_random import KeyedRandomMode
+from fedlocal.objective.randomness.seeding import KeyedRandomMode
 from strategies import local_sgd
 
 QUERIES, KEYS, WIDTH = 5, 6, 3

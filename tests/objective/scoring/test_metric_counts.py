@@ -3,16 +3,9 @@
 import pytest
 import torch
 
-from fedlocal.objective.accuracy import PredictionRule
-from fedlocal.objective.metrics import (
-    AUROC,
-    BalancedAccuracy,
-    Evaluated,
-    MacroF1,
-    MacroPrecision,
-    MacroRecall,
-    TopKAccuracy,
-)
+from fedlocal import AUROC, BalancedAccuracy, MacroF1, MacroPrecision, MacroRecall, TopKAccuracy
+from fedlocal.objective.metrics import Evaluated
+from fedlocal.objective.scoring.decision import PredictionRule
 from fedlocal.objective.scoring.metric_counts import MetricCounts, can_compute_from_counts
 from fedlocal.rounds.evaluations.extra_metrics import compute_metric
 

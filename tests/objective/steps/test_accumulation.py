@@ -7,10 +7,8 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal import MOON, CrossEntropy, simulate
+from fedlocal import MOON, CrossEntropy, ExamplePrivacy, Vmapped, simulate
 from fedlocal.models import gpt
-from fedlocal.rounds.privacy import ExamplePrivacy
-from fedlocal.runtime import Vmapped
 from strategies import adamw, fedsam, local_sgd, mime
 
 pytestmark = pytest.mark.extended

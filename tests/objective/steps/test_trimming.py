@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal import Checkpointing, CrossEntropy, Evaluate, simulate
+from fedlocal import Checkpointing, CrossEntropy, Evaluate, Loop, Vmapped, simulate
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import CausalLM
@@ -18,7 +18,7 @@ from fedlocal.objective.gradients import NO_PARTS, Batch
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.rounds.evaluations import model_outputs
 from fedlocal.rounds.evaluations.scoring import score_model
-from fedlocal.runtime import Loop, Vmapped, execution_plan
+from fedlocal.runtime import execution_plan
 from fedlocal.runtime.tracing import trace
 from strategies import fedavg, mime, per_fedavg
 from tests.support.choices import sample

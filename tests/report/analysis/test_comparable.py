@@ -11,11 +11,11 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.report.analysis.comparable import choose_accuracy_metric, drop_incomparable_metrics
+from fedlocal import read_runs
+from fedlocal.report.analysis.metrics import choose_accuracy_metric, drop_incomparable_metrics
 from fedlocal.report.command import main as report
 from fedlocal.report.figures.plots import draw_paper_figure
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.utils.files.checksums import write_checksums
 from fedlocal.utils.files.reading import read_json

@@ -10,9 +10,8 @@ from fedlocal.report import write
 from fedlocal.report.figures import heat_maps as drawing
 from fedlocal.report.figures.drawing import render_figure
 from fedlocal.report.figures.heat_maps import build_heat_maps
-from fedlocal.report.figures.layout import lay_out_plot, style_plot
+from fedlocal.report.figures.layout import FigureOptions, lay_out_plot, style_plot
 from fedlocal.report.figures.plots import build_metric_plot
-from fedlocal.report.figures.styles import FigureOptions
 from fedlocal.report.webpage.page import (
     build_cost_tables,
     build_curve_section,

@@ -2,9 +2,9 @@
 
 import pytest
 
+from fedlocal import read_runs
 from fedlocal.report.command import main
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.report.tabular.csv_files import tabulate_target_costs
 from fedlocal.report.webpage.page import build_cost_tables
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture

@@ -6,8 +6,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from fedlocal import load_ledger
 from fedlocal.report.command import main as report
-from fedlocal.rounds.ledger import REGION_BYTES, RegionRecord, load_ledger, save_ledger
+from fedlocal.rounds.ledger import REGION_BYTES, RegionRecord, save_ledger
 from fedlocal.utils.checks import parse_bandwidth, parse_seconds
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder

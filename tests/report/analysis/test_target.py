@@ -1,8 +1,8 @@
 import pytest
 
+from fedlocal import read_runs
 from fedlocal.report.analysis.results import Target, choose_target_accuracy, find_common_target
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.tabular.csv_files import tabulate_target_costs
 from fedlocal.report.webpage.page import build_cost_tables

@@ -3,10 +3,10 @@
 import pandas as pd
 import pytest
 
+from fedlocal import FinishedRun
 from fedlocal.report.figures.drawing import draw_plot
+from fedlocal.report.figures.layout import FigureOptions
 from fedlocal.report.figures.plots import build_client_plot
-from fedlocal.report.figures.styles import FigureOptions
-from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.groups import Group
 
 

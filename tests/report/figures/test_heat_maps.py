@@ -3,6 +3,7 @@ import json
 import pytest
 from matplotlib.image import imread
 
+from fedlocal import read_runs
 from fedlocal.report.figures import drawing
 from fedlocal.report.figures.heat_maps import (
     HeatMap,
@@ -13,7 +14,6 @@ from fedlocal.report.figures.heat_maps import (
 )
 from fedlocal.report.names import DEFAULT_NAMES
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.tabular.results import build_paper_tables
 from fedlocal.report.tabular.table import Column, Table

@@ -3,13 +3,12 @@
 import pytest
 from matplotlib.figure import Figure
 
+from fedlocal import read_runs
 from fedlocal.report.command import main as report
 from fedlocal.report.figures.drawing import render_figure
-from fedlocal.report.figures.layout import lay_out_plot, style_plot
+from fedlocal.report.figures.layout import COLORS, FigureOptions, lay_out_plot, style_plot
 from fedlocal.report.figures.plots import build_metric_plot
-from fedlocal.report.figures.styles import COLORS, FigureOptions
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.report.webpage.page import build_curve_section
 from tests.support.report.folders import amended, method_folder
 

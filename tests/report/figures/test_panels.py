@@ -6,13 +6,12 @@ from math import nan
 import pytest
 from matplotlib.figure import Figure
 
-from fedlocal.report.analysis.series import Series
+from fedlocal import read_runs
+from fedlocal.report.analysis.metrics import Series
 from fedlocal.report.command import main
 from fedlocal.report.figures import drawing
-from fedlocal.report.figures.layout import Curve, Plot, lay_out_plot, style_plot
+from fedlocal.report.figures.layout import Curve, FigureOptions, Plot, lay_out_plot, style_plot
 from fedlocal.report.figures.plots import build_metric_plot, draw_paper_figure
-from fedlocal.report.figures.styles import FigureOptions
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, run_folder

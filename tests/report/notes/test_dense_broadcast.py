@@ -3,10 +3,10 @@
 import pytest
 
 import strategies
+from fedlocal import read_runs
 from fedlocal.report import write
 from fedlocal.report.command import main
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from tests.support.problems.least_squares import least_squares, simulate
 from tests.support.report.folders import method_folder
 

@@ -3,8 +3,8 @@ from pathlib import Path
 
 import pytest
 
+from fedlocal import FinishedRun
 from fedlocal.report.command import main
-from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.groups import has_grown_loss
 from fedlocal.report.tabular.results import build_group_table, build_run_table
 from fedlocal.report.tabular.table import to_html

@@ -4,8 +4,8 @@ from itertools import product
 
 import pytest
 
+from fedlocal import read_runs
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from tests.support.report.folders import amended, run_folder
 
 pytestmark = pytest.mark.extended

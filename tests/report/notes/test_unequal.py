@@ -10,15 +10,16 @@ from omegaconf import OmegaConf
 
 import fedlocal
 import strategies
+from fedlocal import read_runs
 from fedlocal.builders.components import build_configured_strategy
 from fedlocal.report import write
 from fedlocal.report.command import main
 from fedlocal.report.notes.protocols import UNKNOWN, describe_training_setup
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import create_run, read_runs
+from fedlocal.report.runs import create_run
 from fedlocal.report.tabular.results import build_paper_tables
 from fedlocal.report.tabular.table import to_markdown
-from fedlocal.runs.results.summary import describe_optimization_settings
+from fedlocal.runs.results.run_result import describe_optimization_settings
 from tests.support.problems import ragged
 from tests.support.report.folders import amended, method_folder
 from tests.support.report.tables import read_bold, read_texts

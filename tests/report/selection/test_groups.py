@@ -2,8 +2,8 @@ import json
 
 import pytest
 
+from fedlocal import read_runs
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from tests.support.report.folders import run_folder
 

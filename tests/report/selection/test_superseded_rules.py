@@ -10,12 +10,12 @@ import torch
 from torch import nn
 
 import fedlocal
+from fedlocal import read_runs
 from fedlocal.migrations import upgrade
 from fedlocal.migrations.rules import RULES
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
+from fedlocal.report.runs import read_all_runs
 from fedlocal.report.selection.groups import list_settings
-from fedlocal.report.selection.unfinished import read_all_runs
 from fedlocal.report.tabular.results import build_paper_tables
 from fedlocal.report.tabular.table import to_markdown
 from fedlocal.runs.record.record import load_record, save_record

@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from fedlocal import FinishedRun, read_rows
 from fedlocal.report.command import main as report
-from fedlocal.report.runs import FinishedRun, read_rows
 from fedlocal.report.tabular.published import compute_run_statistic
 from fedlocal.settings.compose import build_run_metadata, compose
 from fedlocal.settings.errors import ConfigError

@@ -4,10 +4,10 @@ import re
 import pandas as pd
 import pytest
 
+from fedlocal import read_runs
 from fedlocal.report.command import main as report
 from fedlocal.report.figures.heat_maps import choose_heat_map_metric
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.show import print_metrics_table, show_rounds
 from fedlocal.report.tabular.csv_files import (

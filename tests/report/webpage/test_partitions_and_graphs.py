@@ -2,7 +2,7 @@ from base64 import b64decode
 
 import numpy as np
 
-from fedlocal.report.runs import read_runs
+from fedlocal import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.webpage.charts import build_graph_charts, build_partition_charts
 from partitions import Partition

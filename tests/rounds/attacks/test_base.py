@@ -2,16 +2,7 @@
 
 import pytest
 
-from fedlocal.rounds.attacks import (
-    ALIE,
-    IPM,
-    Backdoor,
-    Gaussian,
-    LabelFlip,
-    Mimic,
-    MinMax,
-    SignFlip,
-)
+from fedlocal import ALIE, IPM, Backdoor, Gaussian, LabelFlip, Mimic, MinMax, SignFlip
 from tests.support.rounds.known_updates import HONEST, move
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from fedlocal.rounds.attacks import ALIE, IPM, Gaussian, LabelFlip, Mimic, MinMax, SignFlip
+from fedlocal import ALIE, IPM, Gaussian, LabelFlip, Mimic, MinMax, SignFlip
 from tests.support.choices import sample
 from tests.support.rounds.attacked_runs import simulation
 from tests.support.runs import final, largest_difference

@@ -7,8 +7,9 @@ import torch
 from torch.nn.utils import parameters_to_vector
 
 import fedlocal
+from fedlocal import LabelFlip
 from fedlocal.migrations import upgrade
-from fedlocal.rounds.attacks import LabelFlip, NoAttack
+from fedlocal.rounds.attacks import NoAttack
 from fedlocal.slots.mixing import Krum
 from strategies import d_psgd, local_sgd
 from tests.support.problems.ragged import ragged_clients, small_model

@@ -8,13 +8,11 @@ import torch
 from torch.nn.utils import parameters_to_vector
 
 import fedlocal
-from fedlocal.rounds.attacks import ALIE, Gaussian, LabelFlip, Mimic, MinMax, SignFlip
+from fedlocal import ALIE, DropOut, Gaussian, LabelFlip, Loop, Mimic, MinMax, SignFlip, Vmapped
 from fedlocal.rounds.extensions.attack import ByzantineAttack
-from fedlocal.rounds.extensions.availability import DropOut
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.runs.checkpoints.checkpoint import from_plain, to_plain
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.compress import QSGD, TopK
 from strategies import (
     choco_sgd,

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedlocal.rounds.attacks import ALIE, IPM, Gaussian, Mimic, MinMax, SignFlip
+from fedlocal import ALIE, IPM, Gaussian, Mimic, MinMax, SignFlip
 from tests.support.problems.least_squares import distance
 from tests.support.rounds.known_updates import HONEST, MEAN, move, sent
 

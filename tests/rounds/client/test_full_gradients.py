@@ -5,8 +5,7 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal import simulate
-from fedlocal.runtime import Loop, Vmapped
+from fedlocal import Loop, Vmapped, simulate
 from strategies import local_sgd, mime, scaffold
 
 pytestmark = pytest.mark.extended

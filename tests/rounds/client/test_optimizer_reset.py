@@ -11,14 +11,13 @@ from flwr.app import RecordDict
 
 import fedlocal
 import strategies
+from fedlocal import ALIE, RoundPlan
 from fedlocal.flower.node.node import Node
 from fedlocal.flower.node.store import RecordStore, load_records
 from fedlocal.flower.protocol.records import Delivery
 from fedlocal.migrations.deployment import read_earlier_node_states
-from fedlocal.rounds.attacks import ALIE
 from fedlocal.rounds.client.client import init_client
 from fedlocal.rounds.cohorts.client_table import ClientTable
-from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.slots.inner import AdamW, Momentum

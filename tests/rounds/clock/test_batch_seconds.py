@@ -8,12 +8,18 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal import Clock
-from fedlocal.data.clients.clients import Clients
-from fedlocal.rounds.clock import Pareto, ShiftedExponential, Trace
-from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.ledger import Ledger, load_ledger, save_ledger
-from fedlocal.runs.results.retimed import replay
+from fedlocal import (
+    Clients,
+    Clock,
+    Deadline,
+    Ledger,
+    Pareto,
+    ShiftedExponential,
+    load_ledger,
+    replay,
+)
+from fedlocal.rounds.clock import Trace
+from fedlocal.rounds.ledger import save_ledger
 from strategies import async_local_sgd, local_sgd
 
 pytestmark = pytest.mark.extended

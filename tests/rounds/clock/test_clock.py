@@ -7,12 +7,10 @@ import pytest
 from torch import nn
 
 import fedlocal
-from fedlocal import Clock, DropOut
-from fedlocal.rounds.clock import Constant, Pareto, ShiftedExponential, Trace, read_step_times
+from fedlocal import Clock, Constant, DropOut, Pareto, ShiftedExponential, read_step_times
+from fedlocal.rounds.clock import Trace
 from fedlocal.rounds.ledger import RoundRecord
-from strategies.double_compression import double_compression
-from strategies.fedavg import fedavg
-from strategies.local_sgd import local_sgd
+from strategies import double_compression, fedavg, local_sgd
 from tests.support.problems.least_squares import simulate, two_layers
 
 

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 import fedlocal.rounds.cohorts.client_table
-from fedlocal.api import prepare, simulate
+from fedlocal import simulate
+from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.progress import Progress

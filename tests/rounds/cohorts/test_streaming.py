@@ -10,24 +10,20 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.objective.options import ModelOptions
+from fedlocal import Deadline, DropOut, Extension, Guard, Loop, Vmapped
+from fedlocal.objective.objective import ModelOptions
 from fedlocal.rounds.client.client import drop_optimizer_state, resets_optimizer_each_round
 from fedlocal.rounds.cohorts.memory_needs import list_individual_update_readers
-from fedlocal.rounds.extensions.availability import DropOut
-from fedlocal.rounds.extensions.base import Extension
-from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.extensions.order import attach_extensions
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction, ReadsSums
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.mixing import (
     AdaptivelyClippedMean,
     MeanOfNoisyChanges,
     PrivateMean,
+    TreeMean,
     WeightedMean,
 )
-from fedlocal.slots.mixing.private import TreeMean
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.sampling import Oort

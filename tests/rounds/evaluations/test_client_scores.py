@@ -8,17 +8,14 @@ import torch
 from torch.nn.functional import cross_entropy
 
 import fedlocal
+from fedlocal import Clients, Evaluate, Loop, MacroF1, Vmapped
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.data.clients.clients import Clients
 from fedlocal.data.held_out import hold_out_client_examples
-from fedlocal.objective.metrics import MacroF1
-from fedlocal.objective.options import ModelOptions
+from fedlocal.objective.objective import ModelOptions
 from fedlocal.rounds.evaluations.client_columns import average_extreme_decile
-from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
-from fedlocal.runtime import Loop, Vmapped
 from strategies import choco_sgd, fedavg, local_sgd, vrl_sgd
 from tests.support.flower.rig import Rig
 from tests.support.problems.ragged import SIZES, ragged_clients, small_model

@@ -8,9 +8,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 import fedlocal
-from fedlocal import Evaluate, Goal
-from fedlocal.rounds.attacks import SignFlip
-from fedlocal.rounds.extensions.availability import DropOut
+from fedlocal import DropOut, Evaluate, Goal, SignFlip
 from strategies import fedavg
 from tests.support.problems.ragged import SIZES, ragged_clients, small_model
 

@@ -9,8 +9,8 @@ from torchmetrics import ClasswiseWrapper, MetricCollection
 from torchmetrics.classification import MulticlassRecall
 
 import fedlocal
-from fedlocal.objective.accuracy import PredictionRule
 from fedlocal.objective.metrics import Evaluated
+from fedlocal.objective.scoring.decision import PredictionRule
 from fedlocal.rounds.evaluations.batch_scores import RaggedBatchConcatenator
 from fedlocal.rounds.evaluations.client_columns import summarize_client_scores
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics

@@ -6,7 +6,7 @@ import pytest
 
 import fedlocal
 import strategies
-from fedlocal.objective.metrics import TopKAccuracy
+from fedlocal import TopKAccuracy
 from fedlocal.report import write
 from fedlocal.report.analysis.results import get_metric_direction
 from fedlocal.report.command import main as report

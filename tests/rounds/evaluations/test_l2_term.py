@@ -9,11 +9,9 @@ import torch
 from torch.nn.functional import cross_entropy
 
 import strategies
-from fedlocal import Checkpointing, Evaluate, Goal, Method
+from fedlocal import Checkpointing, Evaluate, Extension, Goal, Method
 from fedlocal.report.analysis.results import get_metric_direction
-from fedlocal.rounds.evaluations.l2_term import sum_squares
-from fedlocal.rounds.evaluations.state_scores import check_needed_metrics_measurable
-from fedlocal.rounds.extensions.base import Extension
+from fedlocal.rounds.evaluations.state_scores import check_needed_metrics_measurable, sum_squares
 from fedlocal.slots.inner import LARS, SGD, Adam, AdamW
 from tests.support.methods.problem import SIZES, draw_clients, read_column, run
 from tests.support.problems.ragged import model_for, simulation

@@ -10,26 +10,31 @@ from torch import nn
 from torchmetrics.classification import MulticlassAccuracy
 
 import fedlocal
-from fedlocal import BinaryCrossEntropy, Checkpointing, Evaluate, Goal, Guard
-from fedlocal.api import prepare
-from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.objective.losses import cross_entropy
-from fedlocal.objective.metrics import (
+from fedlocal import (
     AUROC,
     R2,
     BalancedAccuracy,
-    Evaluated,
+    BinaryCrossEntropy,
+    Checkpointing,
+    Evaluate,
+    Goal,
+    Guard,
+    Loop,
     MacroF1,
     MeanAbsoluteError,
     MeanSquaredError,
     TopKAccuracy,
+    Vmapped,
 )
+from fedlocal.api import prepare
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
+from fedlocal.objective.losses import cross_entropy
+from fedlocal.objective.metrics import Evaluated
 from fedlocal.rounds.evaluations.extra_metrics import compute_metric
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.results.result_files import get_final_value_if_finite
 from fedlocal.runs.trainers import run_to_completion
-from fedlocal.runtime import Loop, Vmapped
-from fedlocal.slots.inner.lr_schedules import step_rate
+from fedlocal.slots.inner import step_rate
 from strategies import fedavg, local_sgd
 from tests.support.flower.rig import Rig
 from tests.support.problems.ragged import ragged_clients, small_model

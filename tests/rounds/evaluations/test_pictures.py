@@ -6,9 +6,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal.models.convolutional import cnn, resnet20_gn
-from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
-from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal import Evaluate
+from fedlocal.models import cnn, resnet20_gn
+from fedlocal.objective.network.model import has_only_builtin_layers
 from strategies import local_sgd
 
 pytestmark = pytest.mark.extended

@@ -9,15 +9,16 @@ from torchmetrics.classification import MulticlassAUROC, MulticlassCohenKappa, M
 from torchmetrics.regression import R2Score
 
 import fedlocal
-from fedlocal import BinaryCrossEntropy, Evaluate
-from fedlocal.migrations import upgrade
-from fedlocal.objective.metrics import (
+from fedlocal import (
     AUROC,
     R2,
     BalancedAccuracy,
+    BinaryCrossEntropy,
+    Evaluate,
     MacroF1,
     TopKAccuracy,
 )
+from fedlocal.migrations import upgrade
 from fedlocal.rounds.evaluations.extra_metrics import compute_metric
 from strategies import local_sgd
 from tests.support.rounds.evaluated import evaluated

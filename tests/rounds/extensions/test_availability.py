@@ -9,15 +9,11 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.extensions.availability import Availability, Day, Markov
-from fedlocal.rounds.extensions.availability_trace import read_availability
-from fedlocal.rounds.extensions.deadline import Deadline
+from fedlocal import Availability, Clock, Day, Deadline, Loop, Markov, Vmapped, read_availability
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.record.description import compute_run_identity
 from fedlocal.runs.trainers import run_to_completion
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.sampling import Oort, PowerOfChoice, RoundRobin, Sampling, UniformSampling
 from strategies import async_local_sgd, local_sgd, scaffold, vrl_sgd
 from tests.support.flower.rig import Rig

@@ -10,17 +10,23 @@ import pandas as pd
 import pytest
 
 import fedlocal
-from fedlocal import Deadline, DropOut, Extension, Goal, Guard
+from fedlocal import (
+    ClientPrivacy,
+    Deadline,
+    DropOut,
+    Extension,
+    Goal,
+    Guard,
+    LabelFlip,
+    Markov,
+    leave_out,
+)
 from fedlocal.builders.run import build
+from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import run_in_process
-from fedlocal.rounds.attacks import LabelFlip
-from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.extensions.base import RoundHooks, collect_round_hooks
-from fedlocal.rounds.extensions.guard import leave_out
-from fedlocal.rounds.privacy import ClientPrivacy
-from fedlocal.runs.results.retimed import explain_clock_dependence
+from fedlocal.runs.results.timing import explain_clock_dependence
 from fedlocal.settings.compose import compose
 from strategies import async_local_sgd, local_sgd, scaffold, vrl_sgd
 from tests.support.paths import ROOT

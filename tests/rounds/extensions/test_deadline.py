@@ -7,27 +7,28 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from fedlocal import Clock, DropOut
-from fedlocal.rounds.extensions.deadline import Deadline
+from fedlocal import Clock, Deadline, DropOut
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.period import FixedTime
-from strategies.async_local_sgd import async_local_sgd
-from strategies.d_psgd import d_psgd
-from strategies.double_compression import double_compression
-from strategies.easgd import easgd
-from strategies.fedlin import fedlin
-from strategies.fedopt import fedopt
-from strategies.fedprox import fedprox
-from strategies.ifca import ifca
-from strategies.local_sgd import local_sgd
-from strategies.mime import mime
-from strategies.scaffold import scaffold
-from strategies.slowmo import slowmo
-from strategies.vrl_sgd import vrl_sgd
+from strategies import (
+    async_local_sgd,
+    d_psgd,
+    double_compression,
+    easgd,
+    fedlin,
+    fedopt,
+    fedprox,
+    ifca,
+    local_sgd,
+    mime,
+    scaffold,
+    slowmo,
+    vrl_sgd,
+)
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.problems.ragged import simulation, with_options
 

@@ -3,15 +3,10 @@
 import numpy as np
 import pytest
 
-from fedlocal import Clock, DropOut
-from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal import Clock, Deadline, DropOut, Evaluate
 from fedlocal.rounds.extensions.columns import DIAGNOSTIC_COLUMNS, resolve_diagnostic_names
-from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.slots.compress import TopK
-from strategies.double_compression import double_compression
-from strategies.easgd import easgd
-from strategies.local_sgd import local_sgd
-from strategies.overlap_local_sgd import overlap_local_sgd
+from strategies import double_compression, easgd, local_sgd, overlap_local_sgd
 from tests.support.problems.least_squares import (
     RUNTIMES,
     constant_gradients,

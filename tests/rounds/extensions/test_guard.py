@@ -8,12 +8,11 @@ import pytest
 import torch
 
 import fedlocal
-from fedlocal import DropOut, Evaluate
-from fedlocal.rounds.extensions.guard import Guard, find_bad_updates, has_finite_norms
+from fedlocal import DropOut, Evaluate, Guard, Loop, Vmapped
+from fedlocal.rounds.extensions.guard import find_bad_updates, has_finite_norms
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.runs.trainers import run_to_completion
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.utils.files.folder_lock import lock_folder
 from strategies import (
     async_local_sgd,

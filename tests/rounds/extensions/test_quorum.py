@@ -6,9 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal import Clock, DropOut
-from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.privacy import ClientPrivacy
+from fedlocal import ClientPrivacy, Clock, Deadline, DropOut
 from fedlocal.slots.period import BySpeed, FixedTime, GapSet, Quorum
 from strategies import fedbuff, local_sgd, vrl_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate

@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
+from fedlocal import FinishedRun
 from fedlocal.report.notes.runs import note_privacy_cost_of_choice
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import FinishedRun, create_run
+from fedlocal.report.runs import create_run
 from fedlocal.report.tabular.table import write_table
 from fedlocal.report.write import write_report
 

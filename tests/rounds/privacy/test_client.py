@@ -8,10 +8,8 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal import Checkpointing, Deadline, DropOut, Evaluate, Goal, Guard
-from fedlocal.rounds.extensions.availability import Markov
-from fedlocal.rounds.privacy import ClientPrivacy
-from fedlocal.rounds.privacy.accounting import Account, PoissonCohorts
+from fedlocal import Checkpointing, ClientPrivacy, Deadline, DropOut, Evaluate, Goal, Guard, Markov
+from fedlocal.rounds.privacy_accounting import Account, PoissonCohorts
 from fedlocal.slots import Round, Updates
 from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, Median, PrivateMean
 from fedlocal.slots.mixing.private import sum_clipped_rows
@@ -23,12 +21,7 @@ from fedlocal.slots.sampling import (
     RoundRobin,
     UniformSampling,
 )
-from strategies.feddyn import feddyn
-from strategies.fednova import fednova
-from strategies.local_sgd import local_sgd
-from strategies.mime import mime
-from strategies.scaffold import scaffold
-from strategies.slowmo import slowmo
+from strategies import feddyn, fednova, local_sgd, mime, scaffold, slowmo
 from tests.support.problems.least_squares import least_squares, leaves, simulate
 
 pytest.importorskip("dp_accounting")

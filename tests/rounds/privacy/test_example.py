@@ -12,25 +12,26 @@ from torch import nn
 from torch.nn import functional
 
 import fedlocal
-from fedlocal import Checkpointing, CrossEntropy, Evaluate, Goal
+from fedlocal import (
+    Checkpointing,
+    CrossEntropy,
+    Evaluate,
+    ExamplePrivacy,
+    Goal,
+    Loop,
+    Markov,
+    Vmapped,
+)
 from fedlocal.data.clients.batches import draw_poisson_batches
 from fedlocal.objective.randomness.random_ops import KeyedStream
 from fedlocal.objective.steps.private_gradients import PrivateGradients
 from fedlocal.rounds.cohorts.population import InProcessPopulation
-from fedlocal.rounds.extensions.availability import Markov
-from fedlocal.rounds.privacy import ExamplePrivacy
 from fedlocal.rounds.privacy.base import ReleaseCounter
 from fedlocal.rounds.privacy.example import LocalBatches
-from fedlocal.rounds.privacy.restarts import find_restart_cause
-from fedlocal.runtime import Loop, Vmapped
+from fedlocal.rounds.privacy.randomness import find_restart_cause
 from fedlocal.slots import Correction
 from fedlocal.vectors.rng import draw_secret_key
-from strategies.anytime_minibatch import anytime_minibatch
-from strategies.ditto import ditto
-from strategies.fedala import fedala
-from strategies.local_sgd import local_sgd
-from strategies.mime import mime
-from strategies.scaffold import scaffold
+from strategies import anytime_minibatch, ditto, fedala, local_sgd, mime, scaffold
 
 pytest.importorskip("dp_accounting")
 

@@ -8,13 +8,12 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.rounds.extensions.availability import Markov
-from fedlocal.rounds.privacy import TreePrivacy
+from fedlocal import Markov, TreePrivacy
 from fedlocal.rounds.privacy.client import EpochsOfCohorts
 from fedlocal.slots import Round
 from fedlocal.slots.mixing import TreeMean, private
 from fedlocal.slots.sampling import RoundRobin, UniformSampling
-from strategies.local_sgd import local_sgd
+from strategies import local_sgd
 from tests.support.problems.least_squares import least_squares, simulate
 
 dp_accounting = pytest.importorskip("dp_accounting")

@@ -14,18 +14,17 @@ from omegaconf import open_dict
 from torch import nn
 
 import fedlocal
-from fedlocal import Checkpointing, CrossEntropy, Evaluate, Goal
+from fedlocal import Checkpointing, ClientPrivacy, CrossEntropy, Evaluate, ExamplePrivacy, Goal
 from fedlocal.builders.privacy_leaks import find_pretraining_privacy_costs
 from fedlocal.builders.run import build
 from fedlocal.data import read_table
-from fedlocal.rounds.privacy import ClientPrivacy, ExamplePrivacy
-from fedlocal.rounds.privacy.accounting import Account
-from fedlocal.runs.results.result_files import save_tensors
+from fedlocal.rounds.privacy_accounting import Account
+from fedlocal.runs.results.tensor_files import save_tensors
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError
 from fedlocal.slots import Period
 from fedlocal.utils.files.checksums import write_checksums
-from strategies.local_sgd import local_sgd
+from strategies import local_sgd
 from tests.support.rounds.closed_form_epsilon import gaussian_epsilon
 
 pytestmark = pytest.mark.extended

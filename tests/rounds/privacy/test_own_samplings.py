@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal.rounds.privacy import ClientPrivacy, ExamplePrivacy, TreePrivacy
+from fedlocal import ClientPrivacy, ExamplePrivacy, TreePrivacy
 from fedlocal.slots.sampling import PoissonSampling, RoundRobin, Sampling, UniformSampling
-from strategies.local_sgd import local_sgd
+from strategies import local_sgd
 from tests.support.rounds.closed_form_epsilon import gaussian_epsilon
 
 pytestmark = pytest.mark.extended

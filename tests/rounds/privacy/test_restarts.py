@@ -12,13 +12,12 @@ import numpy as np
 import pytest
 import torch
 
+from fedlocal import load_ledger, read_rows
 from fedlocal.builders.run import build
 from fedlocal.jobs.provenance import load_origin, save_origin
-from fedlocal.report.runs import read_rows
 from fedlocal.rounds.cohorts.cohort import build_cohort_work
 from fedlocal.rounds.extensions.server_training import build_server_simulation
-from fedlocal.rounds.ledger import load_ledger
-from fedlocal.rounds.privacy.restarts import (
+from fedlocal.rounds.privacy.randomness import (
     Restart,
     apply_privacy_restarts,
     can_resume_with_new_noise,

@@ -8,9 +8,9 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal.rounds.privacy import ExamplePrivacy
+from fedlocal import ExamplePrivacy
 from fedlocal.slots.mixing import FLTrust
-from strategies.local_sgd import local_sgd
+from strategies import local_sgd
 from tests.support.rounds.closed_form_epsilon import gaussian_epsilon
 
 pytestmark = pytest.mark.extended

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 import strategies as s
-from fedlocal.rounds.attacks import LabelFlip
+from fedlocal import LabelFlip
 from fedlocal.rounds.extensions.columns import DIAGNOSTIC_COLUMNS
 from fedlocal.rounds.ranks.exchange import choose_rank_exchange, describe_simulated_savings
 from fedlocal.slots.compress import TopK

@@ -12,12 +12,10 @@ import torch
 from safetensors.torch import load_file
 
 import fedlocal
+from fedlocal import Checkpointing, Evaluate, Goal
 from fedlocal.objective import losses
 from fedlocal.report.command import main
-from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.goal import Goal
 from fedlocal.runs.callbacks import check_callbacks
-from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from strategies import async_local_sgd, fedavg, local_sgd, vrl_sgd
 from tests.support.problems.ragged import ragged_clients, small_model
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture

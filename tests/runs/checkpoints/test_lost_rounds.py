@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import fedlocal
+from fedlocal import ClientPrivacy
 from fedlocal.jobs.provenance import load_origin, save_origin
-from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.runs.checkpoints.private_resume import (
     bound_next_checkpoint_round,
     find_next_checkpoint_round,

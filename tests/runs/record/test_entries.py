@@ -16,11 +16,11 @@ from omegaconf import OmegaConf
 from torch import nn
 
 import fedlocal
+from fedlocal import read_runs
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.runs.record.code import digest_user_code
+from fedlocal.runs.record.modules import digest_syntax_trees
 from fedlocal.runs.record.record import load_record, save_record
-from fedlocal.runs.record.syntax import digest_syntax_trees
 from fedlocal.runs.record.values import describe_model_layers
 from fedlocal.utils.files.reading import FileRefused
 from strategies import fedavg, vrl_sgd

@@ -12,7 +12,7 @@ from torch.nn.functional import cross_entropy
 from torch.optim import SGD, AdamW
 
 import fedlocal
-from fedlocal.runs.checkpoints.checkpoint import Checkpointing
+from fedlocal import Checkpointing
 from fedlocal.slots import Companion
 from strategies import apfl, diloco, ditto, fedavg, fedsam, local_sgd, mime
 from tests.support.choices import in_one_item, sample

@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal.objective.options import ModelOptions
+from fedlocal import Vmapped
+from fedlocal.objective.objective import ModelOptions
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
-from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batched_runtime import (
     replace_hyperparameters,
     run_in_lockstep,
@@ -19,18 +19,17 @@ from fedlocal.runtime.stacked.batched_runtime import (
 )
 from fedlocal.runtime.stacked.batcher import SweepBatcher
 from fedlocal.runtime.vmapped import VmappedRunner
-from fedlocal.slots import Correction, Timing
-from fedlocal.slots.component import Component
+from fedlocal.slots import Component, Correction, Timing
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TernGrad, TopK
-from fedlocal.slots.inner.base import ConstantRate
-from fedlocal.slots.inner.lr_schedules import (
+from fedlocal.slots.inner import (
+    LARS,
+    ConstantRate,
     CosineRate,
     ExponentialRate,
     InverseTimeRate,
     StepRate,
     WarmupRate,
 )
-from fedlocal.slots.inner.sgd import LARS
 from strategies import (
     ditto,
     easgd,

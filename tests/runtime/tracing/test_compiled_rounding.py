@@ -6,8 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal import models, simulate
-from fedlocal.runtime import Vmapped
+from fedlocal import Vmapped, models, simulate
 from fedlocal.runtime.tracing import backends, large_updates
 from fedlocal.runtime.tracing.backends import compile_graph
 from fedlocal.runtime.tracing.traced_function import (

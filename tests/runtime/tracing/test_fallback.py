@@ -12,13 +12,13 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal import simulate
+from fedlocal import Distributed, Vmapped, simulate
+from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.node.build import clear_node_caches
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import run_in_process
-from fedlocal.rounds.client.trace_status import get_eager_fallback_reason
-from fedlocal.runtime import Distributed, Vmapped, execution_plan, group_size, round_parts
+from fedlocal.rounds.client.monitors import get_eager_fallback_reason
+from fedlocal.runtime import execution_plan, groups, round_parts
 from fedlocal.runtime.tracing import backends, large_updates
 from fedlocal.runtime.tracing.trace import InPlaceCpuStep
 from fedlocal.slots import Correction
@@ -108,7 +108,7 @@ def test_a_small_tensor_does_not_hide_behind_a_large_change():
 @pytest.mark.parametrize("threads", [1, 2])
 def test_the_graph_of_a_later_group_is_checked(monkeypatch, request, cohort, threads):
     monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 0)
-    monkeypatch.setattr(group_size, "MIN_FLOPS_PER_OP", 0)
+    monkeypatch.setattr(groups, "MIN_FLOPS_PER_OP", 0)
     request.addfinalizer(lambda before=torch.get_num_threads(): torch.set_num_threads(before))  # noqa: B008
     torch.set_num_threads(threads)
     clients = [(x[:n], y[:n]) for (x, y), n in zip(CLIENTS, (6, 4, 6), strict=True)]
@@ -130,7 +130,7 @@ def test_a_wrong_begin_or_end_of_a_round_is_never_used(monkeypatch, huge_from):
     def double(graph, inputs):
         return lambda *tensors: [2 * result for result in graph(*tensors)]
 
-    monkeypatch.setattr("fedlocal.rounds.client.trace_status._HUGE_MODEL_SIZE", huge_from)
+    monkeypatch.setattr("fedlocal.rounds.client.monitors._HUGE_MODEL_SIZE", huge_from)
     expected = train(RECORDED if huge_from == 1 else DIRECT)
     monkeypatch.setattr(round_parts, "eager_backend", double)
     assert_equal(train(RECORDED), expected)

@@ -2,7 +2,7 @@ import pytest
 import torch
 
 from fedlocal.runtime.tracing.backends import eager_backend
-from fedlocal.runtime.tracing.constant_folding import FAST_FUNCTIONS
+from fedlocal.runtime.tracing.graph_passes import FAST_FUNCTIONS
 from fedlocal.runtime.tracing.trace import trace_function
 
 aten = torch.ops.aten

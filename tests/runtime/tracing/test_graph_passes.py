@@ -6,12 +6,15 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal import simulate
-from fedlocal.runtime import Vmapped
+from fedlocal import Vmapped, simulate
 from fedlocal.runtime.tracing.backends import eager_backend
-from fedlocal.runtime.tracing.constant_folding import MAX_CONSTANT_BYTES, fold_constants
-from fedlocal.runtime.tracing.graph_passes import has_in_place_ops, optimize_cpu_layouts
+from fedlocal.runtime.tracing.graph_passes import (
+    MAX_CONSTANT_BYTES,
+    fold_constants,
+    has_in_place_ops,
+)
 from fedlocal.runtime.tracing.layer_updates import hoist_ops_before_concats
+from fedlocal.runtime.tracing.layouts import optimize_cpu_layouts
 from fedlocal.runtime.tracing.trace import trace_function
 from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.utils.torch_private import is_fake_tensor

@@ -6,8 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal import simulate
-from fedlocal.runtime import Vmapped
+from fedlocal import Vmapped, simulate
 from fedlocal.runtime.tracing import large_updates, traced_function
 from fedlocal.runtime.tracing.backends import BackendSelector
 from fedlocal.runtime.tracing.trace import InPlaceCpuStep

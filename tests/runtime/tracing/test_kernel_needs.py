@@ -5,8 +5,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal import simulate
-from fedlocal.runtime import Loop, Vmapped
+from fedlocal import Loop, Vmapped, simulate
 from strategies import fedavg
 from tests.support.choices import sample
 from tests.support.runtime.convolutions import assert_equal

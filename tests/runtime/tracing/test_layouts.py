@@ -8,8 +8,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal import simulate
-from fedlocal.runtime import Loop, Vmapped
+from fedlocal import Loop, Vmapped, simulate
 from strategies import fedavg
 from tests.support.runtime.convolutions import measure_errors, optimize, with_gradients
 from tests.support.usercode import plain

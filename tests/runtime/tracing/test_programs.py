@@ -7,13 +7,12 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal import simulate
+from fedlocal import Loop, Vmapped, simulate
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import lenet5
 from fedlocal.objective import StepOptions
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.runtime.tracing import backends as program
 from fedlocal.runtime.tracing import large_updates
 from fedlocal.runtime.tracing.backends import compile_graph
@@ -298,7 +297,7 @@ def test_padding_is_not_tried_where_two_clients_do_not_fit_into_memory(monkeypat
     def padding_is_exact(*_):
         raise AssertionError
 
-    monkeypatch.setattr("fedlocal.rounds.cohorts.runner.padding_is_exact", padding_is_exact)
+    monkeypatch.setattr("fedlocal.rounds.simulation.padding_is_exact", padding_is_exact)
     clients = [(torch.randn(n, 4), torch.arange(n) % 3) for n in (5, 3, 4)]
     model = nn.Sequential(nn.Linear(4, 1500), nn.Linear(1500, 1500), nn.Linear(1500, 3))
     result = simulate(model, clients, local_sgd(0.1, 1), rounds=1, batch_size=6, device="cpu")

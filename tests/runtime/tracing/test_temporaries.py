@@ -9,8 +9,9 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.runtime import Vmapped
-from fedlocal.runtime.tracing import in_place_updates, large_updates
+from fedlocal import Vmapped
+from fedlocal.runtime.tracing import large_updates
+from fedlocal.runtime.tracing import large_updates as in_place_updates
 from fedlocal.runtime.tracing.backends import eager_backend
 from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.utils.machine.buffer_pool import BufferPool

@@ -7,9 +7,8 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal import simulate
+from fedlocal import Loop, Vmapped, simulate
 from fedlocal.rounds.run_state import LocalState, Upload
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.runtime.tracing import trace
 from fedlocal.slots.mixing.partial import PartialMean
 from fedlocal.slots.period import Epochs, StepPeriod

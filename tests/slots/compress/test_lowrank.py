@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedlocal.rounds.messages.packing import OVERHEAD, Header, count_message_bytes, pack, unpack
+from fedlocal.slots import ParamSpec
 from fedlocal.slots.compress import ErrorFeedback, PerLayer, PowerSGD
-from fedlocal.vectors.trees import ParamSpec
 from tests.oracles.power_sgd import Worker
 from tests.support.slots.zoo import bits, normals, sent, uniforms
 

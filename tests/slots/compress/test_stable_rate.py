@@ -2,9 +2,9 @@ import pytest
 import torch
 from hydra.utils import instantiate
 
+from fedlocal.slots import ParamSpec
 from fedlocal.slots import compress as c
 from fedlocal.slots.compress.stable_rate import compute_stable_rate
-from fedlocal.vectors.trees import ParamSpec
 from tests.support.strategies_in_conf import composed
 
 SPEC = ParamSpec(("weight", "bias"), ((20, 19), (20,)))

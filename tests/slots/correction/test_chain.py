@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 import torch
 
+from fedlocal import Vmapped
 from fedlocal.builders.components import build_configured_strategy as configured
-from fedlocal.runtime import Vmapped
 from fedlocal.slots import Correction
 from fedlocal.slots.correction import (
     AdaptivelySharpnessAware,

@@ -4,10 +4,10 @@ from dataclasses import replace
 import pytest
 import torch
 
+from fedlocal.slots import ParamSpec
 from fedlocal.slots.compress import ErrorFeedback, ScaledSign, TopK
 from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.correction.drift import find_damped_form
-from fedlocal.vectors.trees import ParamSpec
 from strategies import scaffold, vrl_sgd
 from strategies.scaffold import ControlVariates
 from strategies.vrl_sgd import DriftCorrection

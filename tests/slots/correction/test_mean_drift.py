@@ -7,7 +7,7 @@ import pytest
 
 from fedlocal.slots.compress import ErrorFeedback, Identity, TopK
 from fedlocal.slots.correction import Chain, Proximal
-from fedlocal.slots.inner.lr_schedules import StepRate
+from fedlocal.slots.inner import StepRate
 from strategies import double_compression, scaffnew, vrl_sgd
 from strategies.vrl_sgd import DriftCorrection
 from tests.oracles.compressors import identity, top_k

@@ -7,14 +7,9 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.slots.inner.base import SGD
-from fedlocal.slots.inner.lr_schedules import stich_rate
-from fedlocal.slots.inner.sgd import Momentum
-from fedlocal.slots.inner.wrappers import WeightedIterate
+from fedlocal.slots.inner import SGD, Momentum, WeightedIterate, stich_rate
 from fedlocal.slots.period import Epochs
-from strategies.local_sgd import local_sgd
-from strategies.post_local_sgd import post_local_sgd
-from strategies.slowmo import slowmo
+from strategies import local_sgd, post_local_sgd, slowmo
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.slots.inner.sgd import LARS, Momentum
+from fedlocal import Strategy
+from fedlocal.slots import ParamSpec
+from fedlocal.slots.inner import LARS, Momentum
 from fedlocal.slots.period import ConstantPeriod
-from fedlocal.slots.strategy import Strategy
-from fedlocal.vectors.trees import ParamSpec
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
 SIZES = (6, 1, 4)

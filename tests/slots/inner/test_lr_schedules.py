@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, SequentialLR
 
-from fedlocal.slots.inner.base import ConstantRate
-from fedlocal.slots.inner.lr_schedules import (
+from fedlocal.slots.inner import (
+    ConstantRate,
     CosineRate,
     ExponentialRate,
     InverseTimeRate,
@@ -21,7 +21,7 @@ from fedlocal.slots.inner.lr_schedules import (
     step_rate,
     stich_rate,
 )
-from strategies.local_sgd import local_sgd
+from strategies import local_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 BY_ROUND = [

@@ -10,8 +10,8 @@ from torch import nn
 from torch.nn import functional as F
 
 from fedlocal.builders.components import build_configured_strategy
+from fedlocal.slots import ParamSpec
 from fedlocal.slots.inner import Muon
-from fedlocal.vectors.trees import ParamSpec
 from strategies import diloco
 from tests.support.problems.least_squares import distance
 from tests.support.problems.tokens import STEPS, joined, ours, problem

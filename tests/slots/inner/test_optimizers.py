@@ -10,10 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedlocal.slots import Round
-from fedlocal.slots.inner.adamw import AdamState, AdamW
-from fedlocal.slots.inner.base import SGD, ConstantRate
-from fedlocal.slots.inner.lr_schedules import StepRate
-from fedlocal.slots.inner.sgd import Momentum, MomentumState, sgd
+from fedlocal.slots.inner import SGD, AdamW, ConstantRate, Momentum, StepRate, sgd
+from fedlocal.slots.inner.adamw import AdamState
+from fedlocal.slots.inner.sgd import MomentumState
 
 SIZE, STEPS = 11, 40
 INFO = Round(

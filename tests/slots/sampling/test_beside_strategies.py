@@ -8,12 +8,12 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
+from fedlocal import Vmapped
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
-from fedlocal.runtime import Vmapped
-from fedlocal.settings.errors import instantiate_group
+from fedlocal.settings.targets import instantiate_group
 from tests.support.problems.ragged import model_for, ragged_clients
 from tests.support.strategies_in_conf import CONF, NAMES, strategy_of
 

@@ -7,17 +7,15 @@ import numpy as np
 import pytest
 import torch
 
+from fedlocal import Clock, LabelFlip, Loop, Vmapped
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.rounds.attacks import LabelFlip
-from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.record.description import compute_run_identity
 from fedlocal.runs.trainers import run_to_completion
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.mixing import Median
 from fedlocal.slots.sampling import (
     Attendance,

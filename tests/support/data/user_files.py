@@ -11,12 +11,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from PIL import Image
 
-from fedlocal import data
+from fedlocal import data, read_runs
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.report.command import main
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.report.webpage.charts import build_graph_charts, build_partition_charts
 from fedlocal.slots.mixing import as_graph, check_graph
 from partitions import Partition

@@ -16,8 +16,8 @@ import psutil
 
 from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy import superlink_and_supernode as programs
+from fedlocal.flower.deploy.checks import query_superlink
 from fedlocal.flower.deploy.machine_settings import ConfigValue, format_address, load_node_settings
-from fedlocal.flower.deploy.network_checks import query_superlink
 from fedlocal.flower.deploy.processes import (
     Program,
     RunningProgram,

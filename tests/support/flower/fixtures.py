@@ -6,9 +6,9 @@ import pytest
 
 from fedlocal.flower.protocol import transport
 from fedlocal.flower.protocol import transport as pending_reply
-from fedlocal.flower.server import attendance, objections, quorum, site_registry, strict_grid
-from fedlocal.flower.server.asynchrony import dispatcher
-from fedlocal.flower.server.asynchrony import dispatcher as readiness
+from fedlocal.flower.protocol import transport as strict_grid
+from fedlocal.flower.server import attendance, dispatcher, objections, quorum, site_registry
+from fedlocal.flower.server import dispatcher as readiness
 from tests.support.flower.lab import Lab
 
 

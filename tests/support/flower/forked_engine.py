@@ -16,12 +16,12 @@ from hydra.core.hydra_config import HydraConfig
 # Each fork would otherwise import it again.
 import fedlocal.flower.server_app  # noqa: F401
 from fedlocal.builders import data
+from fedlocal.flower import run_in_process
 from fedlocal.flower.engine import engine as engine_module
 from fedlocal.flower.engine import runtime, shared
 from fedlocal.flower.engine.shared import JOB_FOLDER_KEY, JobFolder
 from fedlocal.flower.host.app_bundle import END_MARKER_VARIABLE, announce_end
 from fedlocal.flower.shared import client_app as shared_client
-from fedlocal.flower.user_app.inprocess import run_in_process
 from fedlocal.runtime.thread_count import set_default_thread_count
 
 MARKER = "end-of-the-forked-engine"

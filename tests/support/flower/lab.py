@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 from safetensors.torch import load_file
 
+from fedlocal import read_rows
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.deploy.folders import create_deployment
@@ -19,11 +20,10 @@ from fedlocal.flower.deploy.membership import (
     create_site_with_join_request,
     install_trusted_roster,
 )
-from fedlocal.flower.host.wire_numbers import SUPERLINK_NODE_ID
+from fedlocal.flower.host.flower_internals import SUPERLINK_NODE_ID
 from fedlocal.flower.node.build import clear_node_caches
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.flower.user_app.inprocess import InProcessGrid, create_context
-from fedlocal.report.runs import read_rows
 from tests.support.data.descriptions import describe_table
 
 ROWS = {"north": 40, "south": 30, "west": 20}

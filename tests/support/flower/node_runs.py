@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 
-from fedlocal.rounds.extensions.availability import DropOut
+from fedlocal import DropOut
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import leaves
 from strategies import double_compression

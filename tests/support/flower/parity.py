@@ -5,10 +5,10 @@ from pathlib import Path
 
 from safetensors.torch import load_file
 
+from fedlocal import read_rows
 from fedlocal.builders.run import build
 from fedlocal.flower.host.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.jobs.run import run_job
-from fedlocal.report.runs import read_rows
 from fedlocal.settings.compose import build_run_metadata, compose
 
 RUN = "K=3 H=3 rounds=2 device=cpu evaluate.every=2"

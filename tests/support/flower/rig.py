@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
+from fedlocal import Ledger
 from fedlocal.flower.node.handlers import handle_with_node
 from fedlocal.flower.node.node import Node
 from fedlocal.flower.node.request import NodeRequest, OwnSite
@@ -14,7 +15,6 @@ from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.run_start import choose_quorum
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.user_app.inprocess import InProcessGrid, faultless
-from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state

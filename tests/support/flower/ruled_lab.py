@@ -7,8 +7,7 @@ from pathlib import Path
 import dp_accounting as dp
 import numpy as np
 
-from fedlocal.flower.deploy.allow.admission import CLIENT_TASK, Bundle
-from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
+from fedlocal.flower.deploy.allow.admission import CLIENT_TASK, Bundle, run_client_app_if_allowed
 from fedlocal.flower.deploy.allow.rules import build_bundle
 from fedlocal.flower.protocol.refusals import decode_refusal
 from tests.support.flower.lab import Lab

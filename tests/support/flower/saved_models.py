@@ -2,9 +2,9 @@
 
 from safetensors.torch import load_file
 
+from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.user_app.inprocess import run_in_process
 
 
 def run_flower(folder, overrides, configs):

@@ -10,7 +10,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.utils.data import TensorDataset
 
 import strategies as s
-from fedlocal.data.clients.clients import Clients
+from fedlocal import Clients
 
 # The last client has fewer examples than its batch size.
 ROWS, SIZES, WIDTHS = [24, 18, 32, 12], [2, 6, 8, 64], [2, 6, 8, 12]

@@ -158,7 +158,7 @@ def simulate(problem: Problem, strategy: Any, rounds: int, **options: Any) -> An
     Long runs are evaluated at their end alone.
     """
     import fedlocal
-    from fedlocal.rounds.evaluations.scoring import Evaluate
+    from fedlocal import Evaluate
 
     # Clients train on all that they have.
     evaluate = Evaluate(every=rounds if rounds > 50 else 1, clients=False)

@@ -5,14 +5,13 @@ from typing import Any
 import torch
 from torch import nn
 
+from fedlocal import Augment, Loop, Strategy
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.objective import Loss, StepOptions
-from fedlocal.objective.augment import Augment, NoAugment
+from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runtime import Loop
-from fedlocal.slots.strategy import Strategy
 
 SIZES = (9, 4, 7)
 SHAPE = (2, 6, 5)

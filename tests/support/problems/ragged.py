@@ -6,17 +6,14 @@ from math import prod
 import torch
 from torch import nn
 
+from fedlocal import DropOut, Evaluate, Loop, Strategy
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.objective import Loss
-from fedlocal.objective.options import ModelOptions
-from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.extensions.availability import DropOut
+from fedlocal.objective.objective import ModelOptions
 from fedlocal.rounds.extensions.columns import Diagnostics
 from fedlocal.rounds.extensions.order import attach_extensions
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runtime import Loop
-from fedlocal.slots.strategy import Strategy
 
 SIZES = (9, 4, 13, 6, 7)
 ROUNDS = 4

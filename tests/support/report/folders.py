@@ -8,10 +8,9 @@ from typing import Any
 import numpy as np
 from omegaconf import OmegaConf
 
-from fedlocal import Clock
+from fedlocal import Clock, Ledger, replay
 from fedlocal.migrations import FORMAT
-from fedlocal.rounds.ledger import Ledger, RoundRecord, save_ledger
-from fedlocal.runs.results.retimed import replay
+from fedlocal.rounds.ledger import RoundRecord, save_ledger
 from partitions import Partition
 from partitions.storage import save_npz
 

@@ -5,8 +5,8 @@ import re
 
 import pandas as pd
 
+from fedlocal import read_runs
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import read_runs
 from fedlocal.report.tabular.csv_files import tabulate_groups, tabulate_runs, tabulate_target_costs
 from fedlocal.report.tabular.table import to_html
 

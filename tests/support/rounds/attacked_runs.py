@@ -2,9 +2,9 @@
 
 import torch
 
+from fedlocal import Vmapped
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.runtime import Vmapped
 from strategies import local_sgd
 from tests.support.problems.ragged import model_for, ragged_clients
 

@@ -4,8 +4,8 @@ import torch
 
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.objective.metrics import Evaluated
+from fedlocal.objective.scoring.decision import OPEN_DECISION
 from fedlocal.objective.scoring.inference import prepare_outputs_for_metrics
-from fedlocal.objective.scoring.settings import OPEN_DECISION
 
 
 def evaluated(outputs, targets, loss=cross_entropy) -> Evaluated:

@@ -2,8 +2,7 @@
 
 import torch
 
-from fedlocal import simulate
-from fedlocal.runtime import Loop, Vmapped
+from fedlocal import Loop, Vmapped, simulate
 from fedlocal.runtime.tracing.backends import BackendSelector
 from fedlocal.runtime.tracing.trace import trace_function
 from strategies import fedavg

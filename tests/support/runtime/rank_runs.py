@@ -10,10 +10,8 @@ from torch import nn
 
 import fedlocal
 import strategies as s
+from fedlocal import Callback, Distributed, Evaluate, Vmapped
 from fedlocal.rounds.cohorts.client_table import ClientTable
-from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.runs.callbacks import Callback
-from fedlocal.runtime import Distributed, Vmapped
 from fedlocal.slots import Compressor, Field
 from fedlocal.slots.compress import TopK
 from fedlocal.vectors.trees import leaves, tree_map

@@ -3,9 +3,9 @@
 from dataclasses import replace
 from functools import partial
 
+from fedlocal import Vmapped
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
-from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime, run_in_lockstep
 from fedlocal.runtime.stacked.batcher import SweepBatcher
 from tests.support.problems import ragged

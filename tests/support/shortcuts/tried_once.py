@@ -18,8 +18,8 @@ from fedlocal.models import simple
 from fedlocal.objective import construction
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.steps.batch_reader import TrimmedGradient
+from fedlocal.rounds import simulation
 from fedlocal.rounds.client.client import Client
-from fedlocal.rounds.cohorts import runner
 from fedlocal.runtime import execution_plan
 from fedlocal.vectors.trees import leaves
 
@@ -38,7 +38,7 @@ def try_once() -> None:
             "check_gradient_matches_backward",
             lambda objective, *_: _objective(objective),
         ),
-        (runner, "padding_is_exact", _of_padding),
+        (simulation, "padding_is_exact", _of_padding),
         (execution_plan, "find_batching_obstacle", _of_vmap),
     ):
         setattr(owner, name, _once(getattr(owner, name), key))

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Compressor
+from fedlocal.slots import Compressor, ParamSpec
 from fedlocal.slots.compress import (
     QSGD,
     Contractive,
@@ -25,7 +25,6 @@ from fedlocal.slots.compress import (
     TernGrad,
     TopK,
 )
-from fedlocal.vectors.trees import ParamSpec
 
 SHAPES = ((3, 4), (1,), (7,))
 SIZES = tuple(prod(shape) for shape in SHAPES)

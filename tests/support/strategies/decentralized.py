@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fedlocal.slots.inner.lr_schedules import StepRate
+from fedlocal.slots.inner import StepRate
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()

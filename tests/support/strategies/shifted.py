@@ -3,7 +3,7 @@
 import numpy as np
 
 from fedlocal.slots.compress import RandomK
-from fedlocal.slots.inner.lr_schedules import StepRate
+from fedlocal.slots.inner import StepRate
 from fedlocal.vectors.rng import Purpose, create_generator
 from tests.support.problems.least_squares import least_squares, simulate
 

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fedlocal.rounds.clock import Clock
+from fedlocal import Clock
 from fedlocal.rounds.messages.packing import OVERHEAD
 
 CLOCKS = (

@@ -4,7 +4,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from fedlocal.runtime import Vmapped
+from fedlocal import Vmapped
 from tests.support.usercode import plain
 
 RUNTIMES = {

@@ -3,8 +3,7 @@
 import torch
 from torch import Tensor, nn
 
-from fedlocal import simulate
-from fedlocal.runtime import Vmapped
+from fedlocal import Vmapped, simulate
 from strategies import local_sgd
 from tests.support.usercode import plain
 

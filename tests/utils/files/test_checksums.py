@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from fedlocal.report.runs import read_runs
+from fedlocal import read_runs
 
 pytestmark = pytest.mark.extended
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal import simulate
-from fedlocal.runtime import Loop, Vmapped, execution_plan, group_size, vmapped
+from fedlocal import Loop, Vmapped, simulate
+from fedlocal.runtime import execution_plan, groups, vmapped
 from fedlocal.runtime.round_parts import split_into_step_ranges
 from fedlocal.slots.period import Epochs
 from fedlocal.utils.machine.threads import (
@@ -96,7 +96,7 @@ def test_few_tasks_are_begun_before_their_results_are_read(two_threads):
 @pytest.mark.extended
 def test_groups_on_threads_give_the_bits_of_one_after_another(monkeypatch, two_threads, cohort):
     monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 0)
-    monkeypatch.setattr(group_size, "MIN_FLOPS_PER_OP", 0)
+    monkeypatch.setattr(groups, "MIN_FLOPS_PER_OP", 0)
     names = set()
 
     def noted(tasks):
@@ -119,7 +119,7 @@ def test_groups_on_threads_give_the_bits_of_one_after_another(monkeypatch, two_t
 @pytest.mark.extended
 def test_models_that_cannot_be_traced_run_one_after_another(monkeypatch, two_threads):
     monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 0)
-    monkeypatch.setattr(group_size, "MIN_FLOPS_PER_OP", 0)
+    monkeypatch.setattr(groups, "MIN_FLOPS_PER_OP", 0)
     inside = []
 
     class Branching(nn.Linear):

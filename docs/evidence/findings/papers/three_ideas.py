@@ -6,10 +6,9 @@ import pandas as pd
 from experiment import Experiment, Finding, select
 from measures import measure_megabytes
 
-from fedlocal.report.analysis.series import Series
+from fedlocal.report.analysis.metrics import Series
 from fedlocal.report.figures.drawing import draw_panels
-from fedlocal.report.figures.layout import Curve, Plot
-from fedlocal.report.figures.styles import FigureOptions
+from fedlocal.report.figures.layout import Curve, FigureOptions, Plot
 
 COMBINED = "Two-bit VRL-SGD"
 HARDEST = select(K=8, H=20, partition__alpha=0.1)

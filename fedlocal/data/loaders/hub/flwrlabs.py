@@ -35,14 +35,14 @@ from fedlocal.data.loaders.hub.folders import (
 from fedlocal.data.loaders.hub.repos import load_hub_splits
 from fedlocal.data.loaders.leaf import SHAKESPEARE_ALPHABET
 from fedlocal.data.loaders.names import factorize_names
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
-from fedlocal.data.loaders.vision.image_cache import has_high_bit_depth
 from fedlocal.data.loaders.vision.scaling import (
     UNIT_SCALING,
     Normalize,
     normalize_images,
     resolve_mean_std,
 )
+from fedlocal.data.metadata import Vocabulary
+from fedlocal.data.pixels import has_high_bit_depth
 from fedlocal.data.stratified_split import check_test_fraction, split_within_clients
 from fedlocal.data.windows.lazy_windows import (
     create_lazy_next_token_examples,

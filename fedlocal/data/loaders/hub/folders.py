@@ -8,13 +8,13 @@ from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any
 
-from fedlocal.data.loaders.hub.columns import (
+from fedlocal.data.files import JSON_SUFFIXES, read_records
+from fedlocal.data.loaders.class_lists import (
     find_conflicting_label_columns,
     read_parquet_hf_schema,
     unify_class_indices,
 )
 from fedlocal.data.loaders.hub.splits import assign_files_to_splits, check_example_count
-from fedlocal.data.loaders.text.corpus import JSON_SUFFIXES, read_records
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.files.frames import read_table_file
 from fedlocal.utils.files.reading import (

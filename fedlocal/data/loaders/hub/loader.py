@@ -13,18 +13,16 @@ from torch import Tensor
 
 from fedlocal.data.arrays import as_targets
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.files import SPLIT_NAMES
 from fedlocal.data.hf_columns import (
     ColumnSelection,
+    choose_identifier_columns,
     infer_column_selection,
+    maybe_move_channels_first,
     read_column_array,
     read_input_columns,
 )
-from fedlocal.data.hf_images import maybe_move_channels_first
-from fedlocal.data.loaders.hub.columns import (
-    choose_identifier_columns,
-    unify_class_indices,
-    unify_column_types,
-)
+from fedlocal.data.loaders.class_lists import unify_class_indices, unify_column_types
 from fedlocal.data.loaders.hub.folders import load_folder_splits, require_datasets_package
 from fedlocal.data.loaders.hub.repos import find_revision_folder, load_hub_splits
 from fedlocal.data.loaders.hub.splits import choose_splits, find_candidate_splits
@@ -33,7 +31,6 @@ from fedlocal.data.loaders.names import (
     factorize_names,
     map_to_canonical_spellings,
 )
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, is_vocabulary_file
 from fedlocal.data.loaders.text.vocabulary import (
     FITTED_STATISTICS,
     UNKNOWN_TOKEN,
@@ -44,7 +41,7 @@ from fedlocal.data.loaders.text.vocabulary import (
     warn_of_unknown_words,
 )
 from fedlocal.data.loaders.vision.scaling import Normalize, normalize_images
-from fedlocal.data.split_names import SPLIT_NAMES
+from fedlocal.data.metadata import Vocabulary, is_vocabulary_file
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.checks import did_you_mean

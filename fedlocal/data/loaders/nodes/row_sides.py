@@ -23,12 +23,12 @@ from fedlocal.data.dataset import Dataset, Ties
 from fedlocal.data.hf_columns import is_hf_dataset
 from fedlocal.data.lazy.examples import (
     BatchRequest,
+    DatasetGenerators,
     LazyExamples,
     find_example_file,
     open_lazy_dataset,
 )
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.own_generators import DatasetGenerators
 from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.data.lazy.stream import PairBatch, Stream
 from fedlocal.data.lazy.structures import hash_nested_values, is_flat_xy_pair

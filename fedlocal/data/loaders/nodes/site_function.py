@@ -18,24 +18,23 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.datasets import can_stream
 from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
-from fedlocal.data.lazy.inputs import StreamedInputs, materialize_if_streamed
+from fedlocal.data.lazy.inputs import CollatedInputs, StreamedInputs, materialize_if_streamed
+from fedlocal.data.lazy.opening import can_stream
 from fedlocal.data.lazy.stream import PairBatch, Stream, concat_pair_batches
 from fedlocal.data.lazy.structures import hash_nested_values, iterate_leaf_values
 from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.data.loaders.names import ClassNumbering
-from fedlocal.data.loaders.nodes.local_schema import (
+from fedlocal.data.loaders.nodes.node_dataset import (
+    FunctionDataset,
     build_custom_data_schema,
     find_class_numberings,
     find_column_names,
 )
-from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import standardize_uint8_images
+from fedlocal.data.tables.fitting import Target
 from fedlocal.data.tables.preparation import Preparation
-from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.files.reading import require_regular_file
 from fedlocal.vectors.rng import use_global_seed

@@ -1,5 +1,6 @@
 """Read token streams from .bin and .npy files, or by tokenizing a text file."""
 
+import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from errno import ENOMEM
@@ -9,14 +10,11 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.loaders.text.corpus import read_json_corpus, warn_if_not_plain_text
-from fedlocal.data.loaders.text.stored_vocabulary import (
-    Vocabulary,
-    is_vocabulary_file,
-    read_vocabulary,
-)
+from fedlocal.data.files import JSON_SUFFIXES, read_records
 from fedlocal.data.loaders.text.vocabulary import warn_of_unknown_tokens
+from fedlocal.data.metadata import Vocabulary, is_vocabulary_file, read_vocabulary
 from fedlocal.data.tables.columns import format_name_list
+from fedlocal.data.tables.files.packing import WIDE_CHARACTERS, WIDE_CHARACTERS_ADVICE
 from fedlocal.data.windows.window_source import Tokens, TokenStream, open_mapped_stream
 from fedlocal.utils.files.reading import (
     FileRefused,
@@ -48,6 +46,12 @@ _SAMPLE_BYTES = 1 << 16
 # Low and high bytes whose histograms have a smaller total variation distance look like one stream
 # of bytes. Uniformly random tokens of GPT-2's vocabulary have 0.23, and real texts have more.
 _SAME_DISTRIBUTION_THRESHOLD = 0.2
+
+_TEXT_KEYS = ("text", "content")
+_JSON_START_PATTERN = re.compile(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"[^"\n]*"\s*:')
+_BINARY_SIGNATURES = (b"PAR1\x15", b"ARROW1", b"\xff\xff\xff\xff", b"PK\3\4", b"\x93NUMPY")
+_TABLE_SUFFIXES = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
+_SAMPLE_LENGTH = 1024
 
 
 def read_token_streams(
@@ -402,3 +406,62 @@ def _memmap_raw_tokens(
             " than this process has; raise `ulimit -v`, or read only the start of the file with"
             " dataset.max_tokens"
         ) from error
+
+
+def read_json_corpus(path: Path) -> str | None:
+    """Join the text field of a JSON or JSON Lines file's records, separated by blank lines.
+
+    The field is "text" or "content", or the records' only key. The choice is logged.
+
+    Returns:
+        The corpus. None if the file has no JSON suffix or no text field.
+
+    Raises:
+        ValueError: A record is damaged.
+    """
+    if not path.name.lower().endswith(JSON_SUFFIXES):
+        return None
+    records = [record for _, record in read_records(path)]
+    objects = [record for record in records if isinstance(record, dict)]
+    keys = [*dict.fromkeys(key for record in objects for key in record)]
+    for key in keys if len(keys) == 1 else _TEXT_KEYS:
+        if texts := [record[key] for record in objects if isinstance(record.get(key), str)]:
+            others = [one for one in keys if one != key]
+            lacking = len(records) - len(texts)
+            log.warning(
+                "%s: reading the key %s of %s JSON records%s%s",
+                path,
+                key,
+                f"{len(texts):,}",
+                f"; keys that are not read: {format_name_list(others)}" * bool(others),
+                f"; records without this text are left out: {lacking:,}" * bool(lacking),
+            )
+            # JSON can hold half of a surrogate pair, which no encoding takes.
+            return "\n\n".join(texts).encode(errors="replace").decode()
+    return None
+
+
+def warn_if_not_plain_text(path: Path, content: str | bytes) -> None:
+    """Warn if a file that is read as plain text is JSON, a table or a binary format.
+
+    Raises:
+        ValueError: Every second character is zero.
+    """
+    start = (
+        content[:_SAMPLE_LENGTH].encode() if isinstance(content, str) else content[:_SAMPLE_LENGTH]
+    )
+    if _JSON_START_PATTERN.match(start) or path.name.lower().endswith(JSON_SUFFIXES):
+        log.warning(
+            "%s is JSON but is read as plain text, with its braces, keys and escapes;"
+            ' dataset=tokens reads the key "text" of a .jsonl file, and dataset=instructions reads'
+            " chats",
+            path,
+        )
+    elif isinstance(content, str) and re.match(WIDE_CHARACTERS, start):
+        raise ValueError(f"{path}: {WIDE_CHARACTERS_ADVICE}")
+    elif start.startswith(_BINARY_SIGNATURES) or path.name.lower().endswith(_TABLE_SUFFIXES):
+        log.warning(
+            "%s is a table or a binary file but is read as plain text, with all of its columns and"
+            " separators; to train on texts alone, write them to a .txt file",
+            path,
+        )

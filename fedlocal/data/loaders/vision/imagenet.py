@@ -11,13 +11,12 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.download import require_file
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
-from fedlocal.data.loaders.vision.image_cache import crop, read_images
-from fedlocal.data.loaders.vision.image_stream import ImageFiles
+from fedlocal.data.files import require_file
+from fedlocal.data.loaders.vision.image_files import ImageFiles, read_images
 from fedlocal.data.loaders.vision.imagefolder import is_hidden
 from fedlocal.data.loaders.vision.scaling import Normalize, resolve_mean_std
-from fedlocal.data.pixels import IMAGENET
+from fedlocal.data.metadata import Vocabulary
+from fedlocal.data.pixels import IMAGENET, crop
 from fedlocal.utils.files.reading import read_text
 from fedlocal.utils.machine.systems import sort_paths
 

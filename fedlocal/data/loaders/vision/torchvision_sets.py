@@ -4,8 +4,11 @@ Files in MNIST's format are read here and not by torchvision, whose reader wants
 also reads the published .gz files, in memory, so that the folder may be read-only.
 """
 
+import math
+import os
 import warnings
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +17,11 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.download import download_with_torchvision, lock_downloads, read_idx
-from fedlocal.data.loaders.merging import merge_test_into_train
 from fedlocal.data.loaders.vision.scaling import Normalize, resolve_mean_std
 from fedlocal.data.pixels import Pixels, standardize_uint8_images
+from fedlocal.data.stratified_split import merge_test_into_train
 from fedlocal.utils.checks import check_integer
+from fedlocal.utils.files.reading import read_decompressed_bytes, wrap_parse_errors
 
 _EMNIST_CLASS_COUNTS = {
     "byclass": 62,
@@ -375,3 +378,62 @@ def _open_torchvision_dataset(
                 f"dataset {dataset_name}: {root} should hold {expected_files}, complete and as"
                 " published (torchvision checks them); or set dataset.download=true"
             ) from error
+
+
+def read_idx(path: Path) -> NDArray[np.uint8]:
+    """Read one file of unsigned bytes in MNIST's idx format, gzipped or not.
+
+    The format: two zero bytes, a type byte (8 = unsigned byte), the number of dimensions, then each
+    dimension as a big-endian 32-bit integer, then the values, last dimension fastest.
+    Source: LeCun, Cortes, Burges. The MNIST database. http://yann.lecun.com/exdb/mnist/
+
+    Raises:
+        ValueError: Another type than unsigned bytes, or a length that disagrees with the header.
+    """
+    data = read_decompressed_bytes(path)
+    if len(data) < 4 or data[:3] != b"\x00\x00\x08":
+        raise ValueError(f"{path}: not an idx file of unsigned bytes (begins {data[:4].hex()})")
+    offset = 4 + 4 * data[3]
+    shape = tuple(int(size) for size in np.frombuffer(data[4:offset], dtype=">u4"))
+    values = np.frombuffer(data[offset:], dtype=np.uint8)
+    if len(shape) != data[3] or len(values) != math.prod(shape):
+        raise ValueError(
+            f"{path}: the header promises {list(shape)} values but {len(values)} follow; "
+            "is the file cut off?"
+        )
+    with wrap_parse_errors(path, "an idx file of images or labels"):
+        return values.reshape(shape)
+
+
+def lock_downloads(root: Path, may_download: bool) -> AbstractContextManager[object]:
+    """Keep other processes from downloading into a folder while this one checks and reads it."""
+    from filelock import FileLock
+
+    if not may_download or (root.exists() and not os.access(root, os.W_OK)):
+        return nullcontext()
+    return FileLock(root / ".download.lock")
+
+
+def download_with_torchvision(class_name: str, root: Path, name: str, **options: str | bool) -> Any:
+    """Let `torchvision.datasets.<class_name>` fetch, check and unpack its files into `root`.
+
+    Args:
+        class_name: Name of torchvision's class.
+        root: Its `root`.
+        name: The dataset's name, for the message.
+        options: Further arguments of the class, such as `split`.
+
+    Returns:
+        torchvision's dataset, read from `root`.
+
+    Raises:
+        OSError: The download failed, the checksum was wrong, or `root` cannot be written.
+    """
+    from torchvision import datasets
+
+    try:
+        return getattr(datasets, class_name)(str(root), download=True, **options)
+    except (OSError, RuntimeError) as error:
+        # torchvision spreads one failure over several lines, one per mirror.
+        reason = " ".join(str(error).split())
+        raise OSError(f"dataset {name}: download into {root} failed: {reason}") from error

@@ -9,22 +9,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal.data.tables.files.cells import to_clean_text_column
-from fedlocal.data.tables.files.column_types import (
+from fedlocal.data.tables.files.cells import (
     cast_integral_floats,
     convert_to_inferred_dtypes,
     describe_almost_numeric_columns,
     has_numeric_collisions,
     parse_if_numeric,
     replace_na_words_with_missing,
+    to_clean_text_column,
 )
-from fedlocal.data.tables.files.examples import (
+from fedlocal.data.tables.files.layout import (
     ReadOptions,
-    drop_empty_rows,
-    drop_non_data_rows,
+    TextLayout,
+    detect_table_layout,
     format_count_note,
 )
-from fedlocal.data.tables.files.layout import TextLayout, detect_table_layout
 from fedlocal.data.tables.files.packing import (
     PARQUET_MAGIC,
     Source,
@@ -35,6 +34,8 @@ from fedlocal.data.tables.files.packing import (
 from fedlocal.data.tables.files.parsing import (
     check_not_truncated,
     check_row_widths,
+    drop_empty_rows,
+    drop_non_data_rows,
     find_line_numbers,
     parse_table_body,
     passes_fast_row_width_check,

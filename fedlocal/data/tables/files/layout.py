@@ -4,7 +4,7 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -13,8 +13,8 @@ from fedlocal.data.tables.files.cells import (
     is_boolean,
     is_missing,
     is_number_in_either_notation,
+    is_summary_row_label,
 )
-from fedlocal.data.tables.files.examples import ReadOptions, format_count_note, is_summary_row_label
 from fedlocal.data.tables.files.packing import Source
 from fedlocal.utils.files.reading import FileRefused
 
@@ -39,6 +39,9 @@ SEPARATORS = {"\t": "tabs", ";": "semicolons", ",": "commas", "|": "bars", " ": 
 # Sample sizes for detection: lines, and cells at either end of a long row.
 SAMPLE_LINES = 100
 CELLS_PER_END = 100
+
+# Options for reading a file: the keys of `Sheet.layout`, and arguments of `read_table_file`.
+ReadOptions = Mapping[str, Any]
 
 
 class TextLayout(NamedTuple):
@@ -501,3 +504,8 @@ def _score_table_likeness(rows: list[Row]) -> tuple[float, float]:
     cells = [cell for row in filled for cell in row.sampled_cells]
     regular = sum(len(row.cells) == width for row in filled)
     return regular / len(filled), sum(map(is_number_in_either_notation, cells)) / len(cells)
+
+
+def format_count_note(count: int, noun: str, suffix: str) -> str:
+    """Return a note such as `2 lines left out`, pluralizing the noun; "" if the count is 0."""
+    return f"{count} {noun}{'s' * (count > 1)} {suffix}" * (count > 0)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from zipfile import ZipFile
 
-from fedlocal.data.loaders.download import reject_unsupported_compression
+from fedlocal.data.files import reject_unsupported_compression
 from fedlocal.utils.files.reading import (
     FileRefused,
     decode_text,

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import Column, column_to_floats, column_to_strings
 from fedlocal.data.tables.files.frames import read_table_file
-from fedlocal.data.tables.fitting import MAX_CATEGORIES
+from fedlocal.data.tables.fitting import MAX_CATEGORIES, Target, infer_target_encoding
 from fedlocal.data.tables.identifiers import MIN_IDENTIFIER_ROWS, may_name_rows
 from fedlocal.data.tables.missing import Notation
 from fedlocal.data.tables.overview import Overview, build_local_overview
@@ -23,7 +23,6 @@ from fedlocal.data.tables.preparation import describe_excluded_columns_and_rows
 from fedlocal.data.tables.rows import ColumnRoles, check_units_and_values, read_rows
 from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.data.tables.splits import build_split_constraints
-from fedlocal.data.tables.target import Target, infer_target_encoding
 from fedlocal.data.tables.units import estimate_p10_p90
 from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.files.reading import read_json, wrap_parse_errors

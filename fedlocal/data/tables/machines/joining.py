@@ -21,6 +21,7 @@ from fedlocal.data.tables.fitting import (
     Category,
     Number,
     RuleOrReason,
+    Target,
     separate_unusable_columns,
 )
 from fedlocal.data.tables.machines.description import (
@@ -42,7 +43,6 @@ from fedlocal.data.tables.overview import (
     format_class_headings,
 )
 from fedlocal.data.tables.preparation import Preparation, list_fitted_statistic_names
-from fedlocal.data.tables.target import Target
 from fedlocal.data.tables.units import describe_range_gap, format_range_warnings, resolve_unit
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import get_logger, refuse_deviation

@@ -34,10 +34,9 @@ from flwr.supercore.retry import make_simple_http_retry_invoker
 from flwr.supercore.runtime import RuntimeHttpClient
 from flwr.supernode.runtime.run_clientapp import pull_task_input, push_message, push_task_output
 
-from fedlocal.flower.deploy.allow.admission import CLIENT_TASK
-from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
-from fedlocal.flower.deploy.task_signal import detach_standard_input, wait_for_task_signal
-from fedlocal.flower.host.optional_patches import skip_patch_if_target_is_gone
+from fedlocal.flower.deploy.allow.admission import CLIENT_TASK, run_client_app_if_allowed
+from fedlocal.flower.deploy.flower_patches import detach_standard_input, wait_for_task_signal
+from fedlocal.flower.host.flower_internals import skip_patch_if_target_is_gone
 from fedlocal.utils.machine.memory import keep_one_heap
 
 _MESSAGE_SECONDS = 30.0

@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots.guarantees import Round
+from fedlocal.slots.component import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
 from fedlocal.slots.mixing.robust.statistics import compute_distances, weighted_median
 from fedlocal.utils.checks import check_integer, check_number

@@ -15,7 +15,7 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
-from fedlocal.slots.guarantees import Round
+from fedlocal.slots.component import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
 from fedlocal.slots.mixing.robust.statistics import compute_squared_distances, weighted_median
 from fedlocal.utils.checks import check_integer

@@ -19,7 +19,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from fedlocal.slots.guarantees import Round
+from fedlocal.slots.component import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
 from fedlocal.slots.mixing.robust.statistics import (
     COLUMNS_PER_BLOCK,

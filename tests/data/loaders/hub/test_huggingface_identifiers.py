@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from fedlocal.data import huggingface
-from fedlocal.data.loaders.hub.columns import check_identifier_columns
+from fedlocal.data.hf_columns import check_identifier_columns
 from tests.support.data.huggingface import table
 
 pytestmark = pytest.mark.skipif(find_spec("datasets") is None, reason="an extra")

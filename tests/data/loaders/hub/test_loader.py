@@ -16,7 +16,7 @@ from fedlocal.data import huggingface
 from fedlocal.data.examples import examples_to_tensors
 from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.settings.compose import compose
-from strategies.local_sgd import local_sgd
+from strategies import local_sgd
 from tests.support.data.huggingface import (
     pytestmark,  # noqa: F401
     saved,

@@ -8,8 +8,7 @@ import pytest
 import torch
 from PIL import Image
 
-from fedlocal.data.loaders.nodes.on_nodes import on_nodes
-from fedlocal.data.loaders.vision.imagefolder import imagefolder
+from fedlocal.data import imagefolder, on_nodes
 from tests.support.data.local_files import load_local_tensors
 
 

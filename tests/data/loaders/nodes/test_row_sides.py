@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.data.dataset import Dataset, Ties
+from fedlocal.data import Dataset
+from fedlocal.data.dataset import Ties
 from fedlocal.data.loaders.nodes.row_sides import (
     ROW_KEY_FIELDS,
     UnknownSides,

@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from fedlocal.data import cifar10, cifar100, emnist, fashion_mnist, imagefolder, kmnist, mnist, svhn
-from fedlocal.data.loaders.download import lock_downloads
+from fedlocal.data.loaders.vision.torchvision_sets import lock_downloads
 from tests.support.real_data import find_real_data
 
 # A warning of a library on its first import is that library's affair, not the loaders'.

@@ -7,11 +7,11 @@ import pytest
 import torch
 from PIL import Image
 
+from fedlocal import CropFlip
 from fedlocal.builders.run import build
 from fedlocal.data import imagenet, tiny_imagenet
-from fedlocal.data.loaders.vision.image_cache import crop, read_images
-from fedlocal.data.pixels import standardize_uint8_images
-from fedlocal.objective.augment import CropFlip
+from fedlocal.data.loaders.vision.image_files import read_images
+from fedlocal.data.pixels import crop, standardize_uint8_images
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
 from fedlocal.settings.errors import ConfigError

@@ -8,9 +8,8 @@ import pytest
 import torch
 
 from fedlocal import accept
-from fedlocal.data import read_table
+from fedlocal.data import on_nodes, read_table
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
-from fedlocal.data.loaders.nodes.on_nodes import on_nodes
 from fedlocal.data.tables.machines.agreement import (
     build_data_format_json,
     check_data_formats_match,

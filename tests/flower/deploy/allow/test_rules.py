@@ -15,8 +15,8 @@ from fedlocal.flower.deploy.allow.admission import (
     Bundle,
     Task,
     check_task_allowed,
+    run_client_app_if_allowed,
 )
-from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
 from fedlocal.flower.deploy.allow.rules import (
     NotAllowed,
     SiteAllowlist,

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from fedlocal import Loop, Vmapped
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.mixing import Bucketing, CenteredClipping
 from strategies import local_sgd
 from tests.support.choices import sample

@@ -10,8 +10,7 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal import DropOut, Evaluate
-from fedlocal.rounds.attacks import SignFlip
+from fedlocal import DropOut, Evaluate, SignFlip
 from fedlocal.slots.compress import ErrorFeedback, RandomK, TopK
 from fedlocal.slots.mixing import (
     Bulyan,
