@@ -217,7 +217,6 @@ nav:
   - Contributing:
       - contributing/index.md
       - contributing/architecture.md
-      - contributing/code-guide.md
       - contributing/checklists.md
       - contributing/add-a-method.md
       - contributing/benchmarks.md

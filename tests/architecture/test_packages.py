@@ -1,6 +1,7 @@
 """Who may import whom, read from the source."""
 
 import ast
+from collections import Counter
 from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
@@ -39,28 +40,45 @@ ROOMS = (
     {"cli", "flower"},
 )
 
+# The same for the folders and the top-level modules of fedlocal/flower.
+FLOWER_ROOMS = (
+    {"host"},
+    {"protocol"},
+    {"limits", "secure"},
+    {"engine"},
+    {"node", "server"},
+    {"client_app", "server_app", "fedlocal_strategy"},
+    {"shared", "user_app"},
+    {"deploy"},
+)
+
 # Services that a run may be told to, and what brings one along.
 SERVICES = {"wandb", "tensorboard", "mlflow"}
 BRINGS = {"torch.utils.tensorboard": "tensorboard"}
 # The result of every scheme, and what is counted and kept of it.
 PARTITIONS = {
     "partitions.Partition",
+    "partitions.partition.get_redundancy",
+    "partitions.partition.set_redundancy",
     "partitions.statistics.credit",
+    "partitions.statistics.label_histogram",
     "partitions.statistics.multiplicity",
     "partitions.storage.digest",
     "partitions.storage.load_npz",
     "partitions.storage.save_npz",
 }
 HYDRA = (
+    "fedlocal/builders/run.py",
     "fedlocal/cli/failures.py",
-    "fedlocal/cli/sweeps/keys.py",
     "fedlocal/cli/hydra_job.py",
-    "fedlocal/cli/sweeps/jobs.py",
     "fedlocal/cli/main.py",
+    "fedlocal/cli/sweeps/jobs.py",
+    "fedlocal/cli/sweeps/keys.py",
     "fedlocal/cli/sweeps/sweep.py",
     "fedlocal/cli/sweeps/sweepers.py",
     "fedlocal/cli/sweeps/tuning.py",
-    "fedlocal/builders/run.py",
+    "fedlocal/flower/deploy/allow/overrides.py",
+    "fedlocal/report/sweep.py",
     "fedlocal/settings/compose.py",
     "fedlocal/settings/composer.py",
     "fedlocal/settings/errors.py",
@@ -69,22 +87,15 @@ HYDRA = (
     "fedlocal/settings/option_files.py",
     "fedlocal/settings/overrides.py",
     "fedlocal/settings/search.py",
+    "fedlocal/settings/targets.py",
     "fedlocal/settings/unused_settings.py",
-    "fedlocal/flower/deploy/allow/overrides.py",
-    "fedlocal/report/sweep.py",
 )
 
 
 @cache
 def imported(path: Path) -> set[str]:
-    """Modules and names that a file imports, but not those for type checkers."""
-    return names_in(_run(parse_file(path)))
-
-
-def _run(tree: ast.Module) -> Iterable[ast.AST]:
-    for node in ast.iter_child_nodes(tree):
-        if not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
-            yield from ast.walk(node)
+    """Modules and names that a file imports, also in functions and for type checkers."""
+    return names_in(list_nodes(path))
 
 
 def names_in(nodes: Iterable[ast.AST]) -> set[str]:
@@ -128,29 +139,29 @@ def test_heavy_libraries_stay_in_their_rooms():
         assert "hydra" not in found or file in HYDRA, file
 
 
-def test_rooms_import_those_above():
-    level = {room: line for line, rooms in enumerate(ROOMS) for room in rooms}
-    for file, path in FILES.items():
-        own = file.removesuffix(".py").split("/")[1]
-        if not file.startswith("fedlocal/") or own.startswith("__"):
+@pytest.mark.parametrize(
+    ("package", "lines"), [("fedlocal", ROOMS), ("fedlocal.flower", FLOWER_ROOMS)]
+)
+def test_rooms_import_those_above(package, lines):
+    level = {room: line for line, rooms in enumerate(lines) for room in rooms}
+    folder = ROOT / package.replace(".", "/")
+    assert {path.stem for path in folder.glob("[!_]*") if path.name != "py.typed"} == level.keys()
+    for path in folder.rglob("*.py"):
+        own = path.relative_to(folder).with_suffix("").parts[0]
+        if own.startswith("__"):
             continue
         for name in imported(path):
-            if name.startswith("fedlocal.") and name != "fedlocal.HOMES":
-                room = name.split(".")[1]
-                assert room == own or level[room] < level[own], f"{file} imports {name}"
+            if name.startswith(f"{package}.") and name != "fedlocal.HOMES":
+                room = name.removeprefix(f"{package}.").split(".")[0]
+                # These are the packages beside fedlocal, under names that no user's module hides.
+                is_beside = room in ("partitions", "strategies")
+                assert is_beside or room == own or level[room] < level[own], f"{path}: {name}"
 
 
-def test_every_room_has_its_line():
-    entries = {path.name for path in ROOT.glob("fedlocal/[!_]*")} - {"py.typed"}
-    assert entries == {room for rooms in ROOMS for room in rooms}
-
-
-def test_the_server_and_the_client_do_not_import_each_other():
-    others = {"server": ["node"], "node": ["server"], "secure": ["node", "server"]}
-    for folder, names in others.items():
-        forbidden = tuple(f"fedlocal.flower.{name}." for name in names)
-        for path in (ROOT / "fedlocal/flower" / folder).glob("*.py"):
-            assert not any(name.startswith(forbidden) for name in imported(path)), path
+def test_no_folder_has_more_than_25_files():
+    files = (file for file in FILES if file.startswith("fedlocal/"))
+    counts = Counter(file.rpartition("/")[0] for file in files)
+    assert {folder: count for folder, count in counts.items() if count > 25} == {}
 
 
 def test_no_two_files_import_each_other_around_a_circle():

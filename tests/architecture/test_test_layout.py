@@ -1,7 +1,13 @@
 """The folders of tests mirror the packages, and tests share code only through helpers."""
 
+import ast
 import re
+import runpy
+from importlib import import_module
 
+import pytest
+
+from tests.architecture.sources import list_nodes
 from tests.support.paths import ROOT
 
 TESTS, PACKAGE = ROOT / "tests", ROOT / "fedlocal"
@@ -34,3 +40,22 @@ def test_no_module_imports_a_test_module_or_a_conftest():
         if set(re.findall(r"\b(test_\w+|conftest)\b", statement)) - {path.stem}
     ]
     assert not found, "move the shared code to tests/support/"
+
+
+@pytest.mark.extended
+def test_tests_import_public_names_from_their_packages():
+    declared = runpy.run_path(str(ROOT / "docs/contributing/site/public_api.py"))["declared"]()
+    found = []
+    # Some scripts in released/ also run under earlier releases.
+    for path in set(TESTS.rglob("*.py")) - set(TESTS.glob("released/**/*.py")):
+        for node in list_nodes(path):
+            if not isinstance(node, ast.ImportFrom) or node.module in declared:
+                continue
+            if not str(node.module).startswith(("fedlocal.", "strategies.", "partitions.")):
+                continue
+            for name in (alias.name for alias in node.names):
+                homes = [package for package, names in declared.items() if name in names]
+                public = (getattr(import_module(package), name) for package in homes)
+                if any(one is vars(import_module(node.module)).get(name) for one in public):
+                    found.append(f"{path.relative_to(ROOT)}: import {name} from {homes[0]}")
+    assert not found
