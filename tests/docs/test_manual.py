@@ -88,11 +88,11 @@ def test_the_menu_follows_the_folders():
 
 
 def test_the_source_files_that_contributors_are_told_of_exist():
-    folders = "fedlocal", "strategies", "partitions", "tests", "docs", "benchmarks"
+    folders = "fedlocal", "strategies", "partitions", "hydra_plugins", "tests", "docs"
     files = [f"/{file.as_posix()}" for name in folders for file in (ROOT / name).rglob("*.py")]
-    # The walk-throughs name the files that their readers will add.
-    is_new = re.compile(r"NAME|mine|cyclic_median").search
+    # The walk-throughs name files that their readers will add, and dashboard.py is Ray's.
+    is_exempt = re.compile(r"NAME|mine|cyclic_median|dashboard").search
     for page in (ROOT / "CONTRIBUTING.md", *(DOCS / "contributing").rglob("*.md")):
         named = re.findall(r"`([\w/]+\.py)`", page.read_text(encoding="utf-8"))
         missing = [one for one in named if not any(file.endswith(f"/{one}") for file in files)]
-        assert [one for one in missing if not is_new(one)] == [], page.name
+        assert [one for one in missing if not is_exempt(one)] == [], page.name
