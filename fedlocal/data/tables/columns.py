@@ -131,11 +131,7 @@ def with_columns(frame: Frame, values_by_column: Mapping[str, Any]) -> Frame:
 def filter_column_names_by_dtype(
     frame: Frame, names: Collection[str], dtype_kinds: str
 ) -> list[str]:
-    """Return those of the columns `names` whose dtype is of one of the given kinds.
-
-    `dtype_kinds` is a string of NumPy kind codes: "b" for Boolean, "i" for integer and "f" for
-    float.
-    """
+    """Return the columns among `names` with one of these NumPy dtype kinds, such as "bif"."""
     found = {name for name, kind in frame.dtypes.items() if kind.kind in dtype_kinds}
     return [name for name in names if name in found]
 

@@ -196,42 +196,28 @@ def encode_columns(
         else:
             x[:, start : start + len(column.features)] = column.encode(frame[column.name])
     if numbers:
-        _encode_numeric_columns_into(
-            x, frame[[column.name for column in numbers.values()]], numbers
-        )
+        cells = frame[[column.name for column in numbers.values()]]
+        texts = {*cells.columns} - {*filter_column_names_by_dtype(cells, [*cells.columns], "bif")}
+        cells = with_columns(cells, {name: column_to_floats(cells[name]) for name in sorted(texts)})
+        fill, mean, scale = np.array([(c.fill, c.mean, c.scale) for c in numbers.values()]).T
+        first = min(numbers)
+        step = max(BLOCK_CELLS // len(numbers), 256)
+        is_contiguous = max(numbers) - first < len(numbers)
+        feature_indices = slice(first, first + len(numbers)) if is_contiguous else [*numbers]
+        for start in range(0, len(cells), step):
+            block = slice(start, start + step)
+            values = cells.iloc[block].to_numpy(np.float64, copy=True, na_value=np.nan)
+            if not np.isfinite(values).all():
+                for place in np.flatnonzero(np.isinf(values).any(axis=0)):
+                    # Raises the error for the infinite cell.
+                    column_to_floats(cells.iloc[:, place])
+                np.copyto(values, fill, where=np.isnan(values))
+            # Scaled in float64: large numbers with small differences stay apart.
+            values -= mean
+            values /= scale
+            x[block, feature_indices] = values
     x[:, starts[-1] :] = frame[[*indicator_columns]].isna()
     return x
-
-
-def _encode_numeric_columns_into(
-    x: NDArray[np.float32], frame: Frame, rules: Mapping[int, Number]
-) -> None:
-    """Impute and standardize numeric columns, and write them into the feature matrix `x`.
-
-    Args:
-        x: The output, [rows, features], which is filled in blocks of rows.
-        frame: The numeric columns.
-        rules: Maps each column's index in `x` to its fill value, mean and scale, in the order of
-            the frame's columns.
-    """
-    texts = {*frame.columns} - {*filter_column_names_by_dtype(frame, [*frame.columns], "bif")}
-    frame = with_columns(frame, {name: column_to_floats(frame[name]) for name in sorted(texts)})
-    fill, mean, scale = np.array([(c.fill, c.mean, c.scale) for c in rules.values()]).T
-    first = min(rules)
-    step = max(BLOCK_CELLS // len(rules), 256)
-    is_contiguous = max(rules) - first < len(rules)
-    feature_indices = slice(first, first + len(rules)) if is_contiguous else [*rules]
-    for start in range(0, len(frame), step):
-        values = frame.iloc[start : start + step].to_numpy(np.float64, copy=True, na_value=np.nan)
-        if not np.isfinite(values).all():
-            for place in np.flatnonzero(np.isinf(values).any(axis=0)):
-                # Raises the error for the infinite cell.
-                column_to_floats(frame.iloc[:, place])
-            np.copyto(values, fill, where=np.isnan(values))
-        # Scaled in float64: large numbers with small differences stay apart.
-        values -= mean
-        values /= scale
-        x[start : start + step, feature_indices] = values
 
 
 # A column's preprocessing rule, or the reason why the column is not an input.
@@ -241,39 +227,20 @@ RuleOrReason = Number | Category | str
 def fit_column_preprocessing(
     frame: Frame, columns: Sequence[str], columns_to_keep: Collection[str] = ()
 ) -> dict[str, RuleOrReason]:
-    """Fit the preprocessing of each column: standardization for numbers, one-hot for categories.
+    """Fit each candidate column's rule to the training rows, or give the reason to leave it out.
 
-    Args:
-        frame: The training examples of all clients.
-        columns: Candidate input columns.
-        columns_to_keep: Columns that stay inputs even if they are constant or have many different
-            texts.
-
-    Returns:
-        A dict from column name to the fitted `Number` or `Category`. An unusable column maps to a
-        string with the reason instead, such as "empty".
-
-    Raises:
-        BadCell: An infinite number.
+    Numbers are standardized, and categories are one-hot encoded. `columns_to_keep` stay inputs even
+    if they are constant or have many different texts. An infinite number raises `BadCell`.
     """
     fitted: dict[str, RuleOrReason] = {}
-    integer_columns = (
-        {*filter_column_names_by_dtype(frame, columns, "i")}
-        if len(frame) >= MIN_IDENTIFIER_ROWS
-        else ()
-    )
-    for names, values in iterate_numeric_blocks(
-        frame, filter_column_names_by_dtype(frame, columns, "if")
-    ):
+    may_have_identifiers = len(frame) >= MIN_IDENTIFIER_ROWS
+    integers = {*filter_column_names_by_dtype(frame, columns, "i")} if may_have_identifiers else ()
+    numeric_columns = filter_column_names_by_dtype(frame, columns, "if")
+    for names, values in iterate_numeric_blocks(frame, numeric_columns):
         complete = np.isfinite(values).all(axis=1)
         complete_names = [names[index] for index in np.flatnonzero(complete).tolist()]
-        fitted |= _fit_numeric_columns(
-            complete_names,
-            values if complete.all() else values[complete],
-            0,
-            integer_columns,
-            columns_to_keep,
-        )
+        full = values if complete.all() else values[complete]
+        fitted |= _fit_numeric_columns(complete_names, full, 0, integers, columns_to_keep)
         for index in np.flatnonzero(~complete).tolist():
             name = names[index]
             known = values[index][~np.isnan(values[index])]
@@ -294,20 +261,9 @@ def separate_unusable_columns(
     target: str,
     exclusion_reasons: dict[str, str],
 ) -> tuple[tuple[Number | Category, ...], dict[str, str]]:
-    """Separate the table columns that become model inputs from those that are excluded.
+    """Return the rules of the inputs, and `exclusion_reasons` extended by the unusable columns.
 
-    Args:
-        rule_or_reason_by_column: Maps each column to its fitted preprocessing, or to the reason why
-            it is unusable.
-        target: Name of the target column, for the error message.
-        exclusion_reasons: Maps the columns that were excluded earlier to the reasons.
-
-    Returns:
-        The preprocessing of each input column, and `exclusion_reasons` extended by the unusable
-        columns.
-
-    Raises:
-        ValueError: There is no input.
+    A ValueError is raised if no input is left.
     """
     exclusion_reasons = exclusion_reasons | {
         name: why for name, why in rule_or_reason_by_column.items() if isinstance(why, str)
@@ -330,17 +286,10 @@ def _fit_numeric_columns(
     integer_columns: Collection[str],
     columns_to_keep: Collection[str],
 ) -> Iterator[tuple[str, RuleOrReason]]:
-    """Fit median imputation and standardization to numeric columns.
+    """Yield each numeric column's name with its fitted `Number`, or the reason to exclude it.
 
-    Each yielded pair has a column's name and its statistics as a `Number`. An empty or constant
-    column comes with the reason to exclude it, a string, instead.
-
-    Args:
-        names: Names of the columns.
-        values: Their non-missing values, [columns, m].
-        num_missing: Number of missing values in each of these columns.
-        integer_columns: Integer columns, which are checked for having no repeated value.
-        columns_to_keep: Columns that stay inputs even if they are constant.
+    `values` holds the non-missing values, [columns, m], and each column lacks `num_missing` more.
+    The `integer_columns` are checked for having no repeated value.
     """
     if not values.size:
         yield from ((name, "empty") for name in names)
@@ -365,12 +314,8 @@ def _fit_numeric_columns(
         rule = Number(
             name, fill, center, spread, num_missing, bool(merged[k]), unique, typical_range
         )
-        yield (
-            name,
-            "one value"
-            if is_constant[k] and not num_missing and name not in columns_to_keep
-            else rule,
-        )
+        is_useless = is_constant[k] and not num_missing and name not in columns_to_keep
+        yield name, "one value" if is_useless else rule
 
 
 def _count_distinct(sorted_values: NDArray[np.floating]) -> NDArray[np.integer]:
@@ -379,15 +324,7 @@ def _count_distinct(sorted_values: NDArray[np.floating]) -> NDArray[np.integer]:
 
 
 def _fit_text_or_bool_encoding(column: Column, always_keep: bool) -> RuleOrReason:
-    """Fit the encoding of a text or Boolean column as model inputs.
-
-    With `always_keep`, the column stays an input even if it is constant or has many distinct
-    values.
-
-    Returns:
-        A one-hot `Category` for text, a 0/1 `Number` for Booleans, or a string with the reason to
-        exclude the column.
-    """
+    """Return a one-hot `Category` for text, a 0/1 `Number` for Booleans, or a reason to exclude."""
     name = str(column.name)
     missing = int(column.isna().sum())
     values = sorted(column_to_strings(column.drop_duplicates().dropna()).unique())
@@ -403,10 +340,8 @@ def _fit_text_or_bool_encoding(column: Column, always_keep: bool) -> RuleOrReaso
         )
     if len(values) == len(column) > 2 and not always_keep:
         return "has a different text in each row"
-    if (
-        len(values) > min(MAX_CATEGORIES, max(MIN_IDENTIFIER_ROWS, len(column) // 2))
-        and not always_keep
-    ):
+    limit = min(MAX_CATEGORIES, max(MIN_IDENTIFIER_ROWS, len(column) // 2))
+    if len(values) > limit and not always_keep:
         return f"{len(values)} different texts"
     if problem := describe_similar_names(values):
         log.warning("the column %s: %s", name, problem)
@@ -520,8 +455,13 @@ def infer_target_encoding(column: Column, task: str) -> Target:
             f"the target {name} has one value in all examples; target=COLUMN selects another column"
         )
     numeric = task == "auto" and column.dtype.kind in "if"
-    if task == "numbers" or (numeric and not _looks_like_class_labels(distinct, len(column))):
+    if task == "numbers":
         return Target(name)
+    if numeric:
+        values = column_to_floats(distinct)
+        are_few = len(values) <= max(2, min(MAX_INFERRED_CLASSES, len(column) // 2))
+        if not (are_few and (values == values.round()).all()):
+            return Target(name)
     if task == "auto" and len(distinct) == len(column) > 2:
         raise ValueError(
             f"each example has a different value in the column {name}: is it the target?"
@@ -540,10 +480,3 @@ def infer_target_encoding(column: Column, task: str) -> Target:
             " dataset.task=classes or dataset.task=numbers"
         )
     return Target(name, classes)
-
-
-def _looks_like_class_labels(distinct_values: Column, num_rows: int) -> bool:
-    """Return whether a numeric target's distinct values are few integers, and so class labels."""
-    values = column_to_floats(distinct_values)
-    few = len(values) <= max(2, min(MAX_INFERRED_CLASSES, num_rows // 2))
-    return few and bool((values == values.round()).all())

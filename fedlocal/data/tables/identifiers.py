@@ -53,25 +53,36 @@ MAX_SITES = 20
 def find_identifier_columns(frames: Sequence[Frame], columns: Sequence[str]) -> dict[str, str]:
     """Find ID columns, such as patient or row numbers, which a model would only memorize.
 
-    Args:
-        frames: One frame per file.
-        columns: Candidate input columns.
-
-    Returns:
-        The reason by column name. Pass it to `refuse_doubtful_identifiers`, since it also has the
-        columns that may be measurements.
+    `frames` has one frame per file. The result is the reason by column name. Pass it to
+    `refuse_doubtful_identifiers`, since it also has the columns that may be measurements.
     """
-    reasons = _find_unnamed_columns([*frames[0].columns])
-    reasons = {name: reasons[name] for name in columns if name in reasons}
+    unnamed = [
+        name
+        for place, name in enumerate(frames[0].columns, start=1)
+        if name == f"column {place}" or re.fullmatch(r"(?i)unnamed: ?\d+", name)
+    ]
+    # If no column has a name, the file simply has no header.
+    indices = {*unnamed} if len(unnamed) < len(frames[0].columns) else ()
+    reasons = {name: _UNNAMED_REASON for name in columns if name in indices}
+
     frames = [frame for frame in frames if len(frame)]
     counters = columns if max(map(len, frames), default=0) > 2 else []
     for frame in frames:
-        counters = _find_row_number_columns(frame, counters)
+        # A counter has consecutive integers, which may be shuffled only in a long table.
+        integers = frame[filter_column_names_by_dtype(frame, counters, "i")]
+        spans = integers.max() - integers.min()
+        counters = [
+            name
+            for name in spans.index[spans == len(frame) - 1]
+            if (np.diff(frame[name]) == 1).all()
+            or (len(frame) >= MIN_IDENTIFIER_ROWS and frame[name].is_unique)
+        ]
+
     has_many_rows = sum(map(len, frames)) >= MIN_IDENTIFIER_ROWS
     for name in [name for name in columns if name not in reasons]:
         is_named = may_name_rows(name)
         parts = [frame[name] for frame in frames] if is_named or _is_identifier_name(name) else []
-        is_unique = is_named and all(map(_is_unique_non_float, parts))
+        is_unique = is_named and all(part.dtype.kind != "f" and part.is_unique for part in parts)
         # The first column of a file without a header is as unnamed as pandas' index.
         if name in counters and (parts or name == "column 1"):
             reasons[name] = "is a row counter"
@@ -190,37 +201,6 @@ def _is_identifier_name(name: str) -> bool:
     return any(pattern.fullmatch(name) for pattern in (RECORD_ID_NAME, PERSON_ID_NAME, PERSON_NOUN))
 
 
-def _find_unnamed_columns(names: Sequence[str]) -> dict[str, str]:
-    """Find the columns with placeholder names such as "Unnamed: 0", which are likely row indices.
-
-    Returns:
-        A dict from each such name to a message on why the column is excluded. It is empty if all
-        columns are unnamed, since the file then simply has no header.
-    """
-    unnamed = [
-        name
-        for place, name in enumerate(names, start=1)
-        if name == f"column {place}" or re.fullmatch(r"(?i)unnamed: ?\d+", name)
-    ]
-    # If no column has a name, the file simply has no header.
-    return {} if len(unnamed) == len(names) else dict.fromkeys(unnamed, _UNNAMED_REASON)
-
-
-def _find_row_number_columns(frame: Frame, columns: Collection[str]) -> list[str]:
-    """Return those of `columns` that merely number the rows with consecutive integers.
-
-    The numbers may be shuffled if the table has at least 10 rows; otherwise they must ascend.
-    """
-    integers = frame[filter_column_names_by_dtype(frame, columns, "i")]
-    spans = integers.max() - integers.min()
-    return [
-        name
-        for name in spans.index[spans == len(frame) - 1]
-        if (np.diff(frame[name]) == 1).all()
-        or (len(frame) >= MIN_IDENTIFIER_ROWS and frame[name].is_unique)
-    ]
-
-
 def _count_distinct_if_id_like(column: Column) -> int:
     """Count the distinct values of a suspected ID column; return 0 if they do not look like IDs.
 
@@ -236,8 +216,3 @@ def _count_distinct_if_id_like(column: Column) -> int:
         return len(values) * (len(values) > 2)
     numbered = PERSON_NOUN.fullmatch(name) and column_to_strings(values).str.contains(r"\d").all()
     return len(values) if numbered or PERSON_ID_NAME.fullmatch(name) else 0
-
-
-def _is_unique_non_float(column: Column) -> bool:
-    """Return whether a column has no repeated value; always False for floats."""
-    return column.dtype.kind != "f" and column.is_unique

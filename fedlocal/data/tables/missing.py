@@ -1,13 +1,12 @@
 """A table's notation: its codes for missing values, such as -999, and its unit conversions."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
 from fedlocal.data.tables.columns import (
-    Column,
     Frame,
     filter_column_names_by_dtype,
     format_name_list,
@@ -26,7 +25,6 @@ from fedlocal.data.tables.units import (
     parse_conversion,
     sample_evenly,
 )
-from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.machine.systems import quote_argument
 from fedlocal.utils.run_warnings import get_logger
 
@@ -59,140 +57,6 @@ COMMON_CODES = np.array(
 _FEW_VALUES = 10
 
 
-def parse_missing_codes(codes: Any) -> tuple[str, ...]:
-    """Normalize the user's missing-value codes to `COLUMN:VALUE`, with `*` for all columns.
-
-    >>> parse_missing_codes([-999, "chol: 0"]), parse_missing_codes({"age": [-1, 999]})
-    (('*:-999', 'chol:0'), ('age:-1', 'age:999'))
-    """
-    if isinstance(codes, Mapping):
-        return tuple(f"{name}:{value}" for name in codes for value in _as_collection(codes[name]))
-    texts = [str(each) if ":" in str(each) else f"*:{each}" for each in _as_collection(codes)]
-    return tuple(":".join(part.strip() for part in text.split(":", 1)) for text in texts)
-
-
-def _as_collection(value: Any) -> Collection[Any]:
-    """Wrap a scalar or string in a list; None becomes empty, and a collection is unchanged."""
-    if isinstance(value, Collection) and not isinstance(value, str):
-        return value
-    return () if value is None else [value]
-
-
-def replace_missing_codes_with_nan(
-    sheet: Sheet, codes: Sequence[str], columns: Collection[str], text_columns: Collection[str]
-) -> Sheet:
-    """Return the table with missing-value codes, such as -999, replaced by NaN.
-
-    Args:
-        sheet: The table.
-        codes: The codes as `COLUMN:VALUE`, where COLUMN may be `*` for all columns.
-        columns: Columns in which the codes apply.
-        text_columns: Columns that stay text; other columns become numeric if only numbers remain.
-    """
-    codes_by_column = dict[str, set[Any]]()
-    changed = {}
-    units = {**sheet.units}
-    for pattern, value in (code.split(":", 1) for code in codes):
-        for name in match_columns(columns, pattern):
-            codes_by_column.setdefault(name, set()).add(parse_cell(value))
-    for name, values in codes_by_column.items():
-        column = sheet.frame[name]
-        if column.dtype.kind != "b" and (coded := _find_missing_code_mask(column, values)).any():
-            changed[name] = column.mask(coded)
-            if column.dtype.kind not in "if" and name not in text_columns:
-                changed[name], unit = parse_text_column(changed[name], sheet.layout.get("decimal"))
-                if unit:
-                    units[name] = unit
-    frame = with_columns(sheet.frame, changed)
-    non_numeric = {
-        name: cells
-        for name, cells in sheet.non_numeric.items()
-        if frame[name].dtype.kind not in "bif"
-    }
-    return sheet._replace(frame=frame, units=units, non_numeric=non_numeric)
-
-
-def _find_missing_code_mask(column: Column, missing_codes: Collection[Any]) -> Column:
-    """Return a mask of the cells that equal one of the missing-value codes in `missing_codes`."""
-    numbers = [value for value in missing_codes if not isinstance(value, str)]
-    if column.dtype.kind in "if":
-        return column.isin(numbers)
-    cells = {cell: str(cell) for cell in column.dropna().unique()}
-    # A unit may follow the number.
-    numeric_matches = [
-        cell for cell, text in cells.items() if parse_cell(text.split(" ")[0]) in numbers
-    ]
-    return column.isin(
-        [
-            *numeric_matches,
-            *(cell for cell, text in cells.items() if parse_cell(text) in missing_codes),
-        ]
-    )
-
-
-def refuse_words_among_numbers(sheet: Sheet, frame: Frame, columns: Collection[str]) -> None:
-    """Raise ValueError if words keep one of these columns of a file from being read as numbers.
-
-    `frame` has the rows of all files. A column with a few repeated values there is categorical.
-    """
-    for name, cells in sheet.non_numeric.items():
-        if name in columns and frame[name].nunique() > min(_FEW_VALUES, len(frame) // 2):
-            raise ValueError(
-                f"{sheet.path}: the column {name} has numbers, and {cells}. A column of categories"
-                " belongs in dataset.keep, and an unused one in dataset.drop"
-            )
-
-
-def describe_possible_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
-    """Return a warning about outliers that may be missing-value codes, if there are any."""
-    suspects = []
-    for names, block in (
-        iterate_numeric_blocks(frame, filter_column_names_by_dtype(frame, columns, "if"))
-        if len(frame)
-        else ()
-    ):
-        extremes = np.column_stack([np.fmin.reduce(block, axis=1), np.fmax.reduce(block, axis=1)])
-        for place in np.flatnonzero(np.isin(extremes, COMMON_CODES).any(axis=1)).tolist():
-            suspects += [
-                (names[place], *each)
-                for each in _find_suspected_missing_codes(block[place], extremes[place])
-            ]
-    if not suspects:
-        return []
-    cases = format_name_list(
-        [f"{name} has {value:.10g} in {count} rows" for name, value, count in suspects]
-    )
-    name, value, _ = suspects[0]
-    setting = quote_argument(f"dataset.missing=[{name}:{value:.10g}]")
-    return [
-        f"far from all other values: {cases}; if it means a missing value, set"
-        f" {setting}, or [{value:.10g}] for all columns"
-    ]
-
-
-def _find_suspected_missing_codes(
-    values: FloatArray, extremes: FloatArray
-) -> Iterator[tuple[float, int]]:
-    """Yield (value, row count) for each extreme of a column that may be a missing-value code.
-
-    Args:
-        values: The column's values, with NaN for empty cells, [n].
-        extremes: The column's minimum and maximum, [2].
-    """
-    sample = sample_evenly(values)
-    # Codes come in families: -9, -8, -7.
-    family = COMMON_CODES[abs(COMMON_CODES) > 8.5]
-    for extreme in extremes[np.isin(extremes, COMMON_CODES)]:
-        rest = np.unique(sample[~np.isin(sample, [extreme, *family]) & ~np.isnan(sample)])
-        if len(rest) < 2:
-            continue
-        is_far = max(rest[0] - extreme, extreme - rest[-1]) > rest[-1] - rest[0]
-        is_only_negative = extreme < 0 <= rest[0] and rest[-1] > 1
-        count = int(np.count_nonzero(values == extreme))
-        if (is_far or is_only_negative) and (count > 1 or abs(extreme) > 100):
-            yield float(extreme), count
-
-
 @dataclass(frozen=True)
 class Notation:
     """How a table writes its values: missing-value codes, units and unit conversions.
@@ -219,7 +83,7 @@ class Notation:
         texts = (conversions,) if isinstance(conversions, str) else (*map(str, conversions or ()),)
         for text in texts:
             parse_conversion(text)
-        return cls(parse_missing_codes(missing), texts, dict(units))
+        return cls(_parse_missing_codes(missing), texts, dict(units))
 
     def __or__(self, other: Notation) -> Notation:
         """Return the union of two notations."""
@@ -261,9 +125,9 @@ class Notation:
         """
         present = [name for name in columns if name in sheet.frame] if self != Notation() else []
         if self.missing:
-            sheet = replace_missing_codes_with_nan(sheet, self.missing, present, texts)
+            sheet = _replace_missing_codes_with_nan(sheet, self.missing, present, texts)
             name_columns = [name for name in names if name in sheet.frame and name not in present]
-            sheet = replace_missing_codes_with_nan(
+            sheet = _replace_missing_codes_with_nan(
                 sheet, [c for c in self.missing if c[:2] != "*:"], name_columns, name_columns
             )
         if self.conversions:
@@ -305,6 +169,114 @@ class Notation:
         """Return the codes and conversions for the log, under a heading for each kind."""
         codes = [code.removeprefix("*:").replace(":", " ", 1) for code in self.missing]
         return {"counted as missing": codes, "converted": [*self.conversions]}
+
+
+def _parse_missing_codes(codes: Any) -> tuple[str, ...]:
+    """Normalize the user's missing-value codes to `COLUMN:VALUE`, with `*` for all columns.
+
+    >>> _parse_missing_codes([-999, "chol: 0"]), _parse_missing_codes({"age": [-1, 999]})
+    (('*:-999', 'chol:0'), ('age:-1', 'age:999'))
+    """
+    if isinstance(codes, Mapping):
+        return tuple(f"{name}:{value}" for name in codes for value in _as_collection(codes[name]))
+    texts = [str(each) if ":" in str(each) else f"*:{each}" for each in _as_collection(codes)]
+    return tuple(":".join(part.strip() for part in text.split(":", 1)) for text in texts)
+
+
+def _as_collection(value: Any) -> Collection[Any]:
+    """Wrap a scalar or string in a list; None becomes empty, and a collection is unchanged."""
+    if isinstance(value, Collection) and not isinstance(value, str):
+        return value
+    return () if value is None else [value]
+
+
+def _replace_missing_codes_with_nan(
+    sheet: Sheet, codes: Sequence[str], columns: Collection[str], text_columns: Collection[str]
+) -> Sheet:
+    """Return the table with missing-value codes, such as -999, replaced by NaN.
+
+    The `codes` have the form `COLUMN:VALUE`, and apply only in `columns`. A column becomes numeric
+    if only numbers remain, unless it is among the `text_columns`.
+    """
+    codes_by_column = dict[str, set[Any]]()
+    changed = {}
+    units = {**sheet.units}
+    for pattern, value in (code.split(":", 1) for code in codes):
+        for name in match_columns(columns, pattern):
+            codes_by_column.setdefault(name, set()).add(parse_cell(value))
+    for name, values in codes_by_column.items():
+        column = sheet.frame[name]
+        if column.dtype.kind == "b":
+            continue
+        matches = numbers = [value for value in values if not isinstance(value, str)]
+        if column.dtype.kind not in "if":
+            # A unit may follow the number.
+            matches = [
+                cell
+                for cell in column.dropna().unique()
+                if parse_cell(str(cell).split(" ")[0]) in numbers or parse_cell(str(cell)) in values
+            ]
+        coded = column.isin(matches)
+        if coded.any():
+            changed[name] = column.mask(coded)
+            if column.dtype.kind not in "if" and name not in text_columns:
+                changed[name], unit = parse_text_column(changed[name], sheet.layout.get("decimal"))
+                if unit:
+                    units[name] = unit
+    frame = with_columns(sheet.frame, changed)
+    non_numeric = {
+        name: cells
+        for name, cells in sheet.non_numeric.items()
+        if frame[name].dtype.kind not in "bif"
+    }
+    return sheet._replace(frame=frame, units=units, non_numeric=non_numeric)
+
+
+def refuse_words_among_numbers(sheet: Sheet, frame: Frame, columns: Collection[str]) -> None:
+    """Raise ValueError if words keep one of these columns of a file from being read as numbers.
+
+    `frame` has the rows of all files. A column with a few repeated values there is categorical.
+    """
+    for name, cells in sheet.non_numeric.items():
+        if name in columns and frame[name].nunique() > min(_FEW_VALUES, len(frame) // 2):
+            raise ValueError(
+                f"{sheet.path}: the column {name} has numbers, and {cells}. A column of categories"
+                " belongs in dataset.keep, and an unused one in dataset.drop"
+            )
+
+
+def describe_possible_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
+    """Return a warning about outliers that may be missing-value codes, if there are any."""
+    if not len(frame):
+        return []
+    # Codes come in families: -9, -8, -7.
+    family = COMMON_CODES[abs(COMMON_CODES) > 8.5]
+    suspects = []
+    numeric_columns = filter_column_names_by_dtype(frame, columns, "if")
+    for names, block in iterate_numeric_blocks(frame, numeric_columns):
+        extremes = np.column_stack([np.fmin.reduce(block, axis=1), np.fmax.reduce(block, axis=1)])
+        for place, end in np.argwhere(np.isin(extremes, COMMON_CODES)).tolist():
+            extreme = extremes[place, end]
+            sample = sample_evenly(block[place])
+            rest = np.unique(sample[~np.isin(sample, [extreme, *family]) & ~np.isnan(sample)])
+            if len(rest) < 2:
+                continue
+            is_far = max(rest[0] - extreme, extreme - rest[-1]) > rest[-1] - rest[0]
+            is_only_negative = extreme < 0 <= rest[0] and rest[-1] > 1
+            count = int(np.count_nonzero(block[place] == extreme))
+            if (is_far or is_only_negative) and (count > 1 or abs(extreme) > 100):
+                suspects.append((names[place], float(extreme), count))
+    if not suspects:
+        return []
+    cases = format_name_list(
+        [f"{name} has {value:.10g} in {count} rows" for name, value, count in suspects]
+    )
+    name, value, _ = suspects[0]
+    setting = quote_argument(f"dataset.missing=[{name}:{value:.10g}]")
+    return [
+        f"far from all other values: {cases}; if it means a missing value, set"
+        f" {setting}, or [{value:.10g}] for all columns"
+    ]
 
 
 def match_column_case(sheet: Sheet, expected_names: Collection[str]) -> Sheet:

@@ -145,12 +145,8 @@ def count_subset_statistics(
 ) -> Counts:
     """Count rows, groups, classes and missing values in each subset of a frame's rows.
 
-    Args:
-        frame: The table.
-        target: Column to predict. A regression target is summed instead of counted.
-        input_columns: Columns whose missing values are counted.
-        group_column: Name of the grouping column, or None.
-        subsets: Row positions of each subset.
+    `subsets` holds row positions. A regression target is summed instead of counted. Missing values
+    are counted in the `input_columns`, and `group_column` may be None.
     """
     import pandas as pd
 
@@ -184,18 +180,10 @@ def count_subset_statistics(
 def build_local_overview(
     frame: Frame, target: Target, input_columns: Sequence[str], group_column: object
 ) -> Overview:
-    """Count the rows, groups, classes and missing values of one machine's table, for display.
-
-    `input_columns` names the columns whose missing values are counted. `group_column` names the
-    grouping column, such as the patient, or is None.
-    """
-    return Overview(
-        (),
-        count_subset_statistics(
-            frame, target, input_columns, group_column, [np.arange(len(frame))]
-        ),
-        target,
-    )
+    """Return the statistics of all rows of one machine's table, for display."""
+    subsets = [np.arange(len(frame))]
+    counts = count_subset_statistics(frame, target, input_columns, group_column, subsets)
+    return Overview((), counts, target)
 
 
 def format_class_headings(target: Target) -> Mapping[int, str]:

@@ -1,7 +1,8 @@
 """Fitted preprocessing: convert table rows to inputs, and model outputs back to labels.
 
 A `Preparation` is fitted on training examples, or made of public knowledge. It is stored as JSON
-when a run begins, and applied to any rows with the same columns.
+when a run begins, and applied to any rows with the same columns. `log_schema_warnings` checks how
+well it suits such rows: test rows, a node's rows or rows to predict.
 """
 
 import json
@@ -129,9 +130,7 @@ class Preparation:
     def adapt_sheet(self, sheet: Sheet, *extra_columns: str) -> Sheet:
         """Adapt a table to this preprocessing: column names, missing-value codes and units.
 
-        Args:
-            sheet: The table.
-            extra_columns: Columns that are needed in addition to the inputs, such as the target.
+        `extra_columns` are needed in addition to the inputs, such as the target.
 
         Raises:
             ValueError: A column is missing, or has another unit.
@@ -312,6 +311,27 @@ def tabulate_class_predictions(
     return pd.DataFrame({name: names[probabilities.argmax(axis=1)], **columns}, index)
 
 
+def log_schema_warnings(
+    sheet: Sheet, preprocessing: Preparation, train_frame: Frame | None = None
+) -> None:
+    """Log warnings about where a new table does not fit an existing preprocessing.
+
+    They cover unknown categories, clipped values, unusual ranges, rows that the parser has omitted,
+    and suspected missing-value codes. `train_frame` has the training rows, if they are available.
+    """
+    with add_location_to_cell_errors([sheet]):
+        lines = find_schema_warnings(sheet, preprocessing)
+    for column in preprocessing.columns[:MAX_COMPARED_COLUMNS]:
+        if isinstance(column, Number) and column.usual:
+            lines += _describe_suspected_missing_codes(sheet.frame, column, train_frame)
+    lines += [note for note in sheet.notes.split(", ") if "left out" in note]
+    lines += describe_possible_missing_codes(
+        sheet.frame, [column.name for column in preprocessing.columns]
+    )
+    for line in lines:
+        log.warning("%s: %s", sheet.path, line)
+
+
 def find_schema_warnings(sheet: Sheet, preprocessing: Preparation) -> list[str]:
     """Return warnings about where a new table does not fit an existing preprocessing.
 
@@ -335,40 +355,24 @@ def find_schema_warnings(sheet: Sheet, preprocessing: Preparation) -> list[str]:
         if isinstance(column, Range) and (count := column.count_out_of_bounds(frame[name])):
             bounds = f"{column.low:g} to {column.high:g}"
             lines.append(f"{name} is outside {bounds} in {count} rows, and is clipped")
-        if isinstance(column, Number) and place < MAX_COMPARED_COLUMNS:
-            if column.usual and name in sheet.units and name not in preprocessing.notation.units:
-                lines.append(
-                    f"{name} is in {sheet.units[name]}, and has no unit in {TRAINING_DATA_NAME}"
-                )
+        if not isinstance(column, Number) or place >= MAX_COMPARED_COLUMNS:
+            continue
+        if column.usual and name in sheet.units and name not in preprocessing.notation.units:
+            lines.append(
+                f"{name} is in {sheet.units[name]}, and has no unit in {TRAINING_DATA_NAME}"
+            )
+        numbers = column_to_floats(frame[name])
+        file = str(sheet.path)
+        spans = {TRAINING_DATA_NAME: column.usual, file: estimate_p10_p90(numbers)}
+        if spans[file] is not None:
             train_unit = preprocessing.notation.units.get(name, "")
-            ranges[name] = _describe_disjoint_ranges(sheet, column, train_unit)
+            units = {TRAINING_DATA_NAME: train_unit, file: sheet.units.get(name, "")}
+            resolve_unit(name, units, spans.get)
+        elif (outliers := numbers[abs(numbers - column.mean) > OUTLIER_STDS * column.scale]).size:
+            # The rows are too few for a range.
+            spans[file] = [outliers.max() if outliers.max() > column.mean else outliers.min()] * 2
+        ranges[name] = describe_range_gap(spans)
     return [*lines, *format_range_warnings(ranges)]
-
-
-def _describe_disjoint_ranges(sheet: Sheet, column: Number, train_unit: str) -> str:
-    """Describe how a column's values in a new table miss the training range; "" if they overlap.
-
-    Args:
-        sheet: The new table, such as test rows or rows to predict.
-        column: The column's fitted preprocessing, with its typical range in the training data.
-        train_unit: The column's unit in the training data; "" for none.
-
-    Raises:
-        ValueError: The column seems to be in another unit than in the training data.
-    """
-    values = column_to_floats(sheet.frame[column.name])
-    file = str(sheet.path)
-    spans = {TRAINING_DATA_NAME: column.usual, file: estimate_p10_p90(values)}
-    if spans[file] is not None:
-        resolve_unit(
-            column.name,
-            {TRAINING_DATA_NAME: train_unit, file: sheet.units.get(column.name, "")},
-            spans.get,
-        )
-    elif (outliers := values[abs(values - column.mean) > OUTLIER_STDS * column.scale]).size:
-        # The rows are too few for a range.
-        spans[file] = [outliers.max()] * 2 if outliers.max() > column.mean else [outliers.min()] * 2
-    return describe_range_gap(spans)
 
 
 def _describe_suspected_missing_codes(
@@ -376,10 +380,7 @@ def _describe_suspected_missing_codes(
 ) -> list[str]:
     """Return warnings about likely missing-value codes that lie far from the training values.
 
-    Args:
-        frame: The new rows to check for codes such as -999.
-        column: The numeric column's fitted preprocessing, with its training mean and scale.
-        train_frame: The training rows, if available; a code near their values is not reported.
+    A code near the values in `train_frame`, if these rows are available, is not reported.
     """
     values = column_to_floats(frame[column.name])
     is_code = np.isin(values, COMMON_CODES) & (
@@ -401,29 +402,3 @@ def _describe_suspected_missing_codes(
         # The end of a long tail has neighbors.
         if not (abs(ordinary - code) <= OUTLIER_STDS / 2 * column.scale).any()
     ]
-
-
-def log_schema_warnings(
-    sheet: Sheet, preprocessing: Preparation, train_frame: Frame | None = None
-) -> None:
-    """Log warnings about where a new table does not fit an existing preprocessing.
-
-    They cover unknown categories, clipped values, unusual ranges, rows that the parser has omitted,
-    and suspected missing-value codes.
-
-    Args:
-        sheet: The table.
-        preprocessing: The fitted preprocessing.
-        train_frame: The training rows, if they are available.
-    """
-    with add_location_to_cell_errors([sheet]):
-        lines = find_schema_warnings(sheet, preprocessing)
-    for column in preprocessing.columns[:MAX_COMPARED_COLUMNS]:
-        if isinstance(column, Number) and column.usual:
-            lines += _describe_suspected_missing_codes(sheet.frame, column, train_frame)
-    lines += [note for note in sheet.notes.split(", ") if "left out" in note]
-    lines += describe_possible_missing_codes(
-        sheet.frame, [column.name for column in preprocessing.columns]
-    )
-    for line in lines:
-        log.warning("%s: %s", sheet.path, line)

@@ -1,15 +1,13 @@
 """Public knowledge about a table's columns, used instead of statistics of its private rows.
 
-Read a file of public knowledge about a table's columns.
-
-Such a file is written by hand, or is the `preparation.json` of a run on other data:
+Its file is written by hand, or is the `preparation.json` of a run on other data:
 
     {"columns": {"age": [0, 100], "sex": ["f", "m"]}, "target": {"outcome": ["no", "yes"]}}
 """
 
 import json
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from math import isfinite
@@ -34,7 +32,6 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 _GLOB_CHARACTER = re.compile(r"[*?[]")
-_NO_TARGET_MESSAGE = 'there is no "target"; add "target": {"outcome": ["no", "yes"]}'
 
 KEYS = ("columns", "target", "about")
 _COLUMN_ADVICE = (
@@ -86,7 +83,9 @@ class PublicKnowledge:
             ValueError: The file has no target, or the user has set a different target.
         """
         if self.target is None:
-            raise ValueError(f"{self.name}: {_NO_TARGET_MESSAGE}")
+            raise ValueError(
+                f'{self.name}: there is no "target"; add "target": {{"outcome": ["no", "yes"]}}'
+            )
         name = self.target.name
         if isinstance(requested, str) and requested.casefold() != name.casefold():
             raise ValueError(f"{self.name}: the target is {name}, but you set target={requested}")
@@ -117,7 +116,18 @@ class PublicKnowledge:
         named = {column.name for column in self.columns}
         unstated = [name for name in present if name not in named]
         for column in self.columns:
-            for name in self._match_columns(path, column.name, present, unstated):
+            pattern = column.name
+            if pattern in present:
+                matches = [pattern]
+            else:
+                matches = [name for name in unstated if fnmatchcase(name, pattern)]
+            if not matches:
+                raise ValueError(
+                    f"{path}: there is no column {pattern}{did_you_mean(pattern, present)}, which"
+                    f" {self.name} has; use the same name in both, or delete the column from"
+                    f" {self.name}"
+                )
+            for name in matches:
                 rules.setdefault(name, replace(column, name=name))
         inputs = {name: column for name, column in rules.items() if name in may_be_input}
         if not inputs:
@@ -137,15 +147,19 @@ class PublicKnowledge:
             for name in numeric_columns
             if name in indicator_names or any(fnmatchcase(name, each) for each in patterns)
         ]
+        target = self.require_target()
+        leaked = ()
+        if self.learnt and path.name in re.split(r", | \(", self.source):
+            leaked = self.learnt
+            log.warning(
+                "%s was derived from %s, so it is not public knowledge; if that was another table"
+                ' of this name, write "learnt": [] into it',
+                self.name,
+                path.name,
+            )
+        columns = tuple(inputs.values())
         return Preparation(
-            self.require_target(),
-            tuple(inputs.values()),
-            left_out,
-            path.name,
-            self._find_leaked_statistics(path),
-            self.notation,
-            tuple(marked),
-            self.group,
+            target, columns, left_out, path.name, leaked, self.notation, tuple(marked), self.group
         )
 
     def check_rows(self, path: Path, rows: TableRows, preparation: Preparation) -> None:
@@ -179,31 +193,6 @@ class PublicKnowledge:
                 self.name,
             )
 
-    def _match_columns(
-        self, path: Path, pattern: str, names: Collection[str], unstated: Sequence[str]
-    ) -> list[str]:
-        """Return the column with this name, or the `unstated` columns that match this pattern."""
-        if pattern in names:
-            return [pattern]
-        if matches := [name for name in unstated if fnmatchcase(name, pattern)]:
-            return matches
-        raise ValueError(
-            f"{path}: there is no column {pattern}{did_you_mean(pattern, names)}, which {self.name}"
-            f" has; use the same name in both, or delete the column from {self.name}"
-        )
-
-    def _find_leaked_statistics(self, path: Path) -> tuple[str, ...]:
-        """Return, with a warning, the statistics that this file took from the table at `path`."""
-        if not self.learnt or path.name not in re.split(r", | \(", self.source):
-            return ()
-        log.warning(
-            "%s was derived from %s, so it is not public knowledge; if that was another table of"
-            ' this name, write "learnt": [] into it',
-            self.name,
-            path.name,
-        )
-        return self.learnt
-
 
 def read_public_column_metadata(
     source: str | Path | Mapping[str, Any], task: str = "auto"
@@ -232,7 +221,22 @@ def read_public_column_metadata(
     if not isinstance(content, Mapping) or not content.get("columns"):
         raise ValueError(f'{name}: needs "columns": {{"age": [0, 100], "sex": ["f", "m"]}}')
     if "format" in content:
-        return _parse_preprocessing_as_public(name, content)
+        # A run has fitted this file. Reset the diagnostics, which describe that run's rows.
+        fitted = parse_table_preprocessing(Path(name), content)
+        rules = tuple(
+            replace(one, missing=0, merged=False, unique=False) if isinstance(one, Number) else one
+            for one in fitted.columns
+        )
+        return PublicKnowledge(
+            name,
+            rules,
+            fitted.target,
+            (),
+            fitted.learnt,
+            fitted.source,
+            fitted.notation,
+            fitted.marked,
+        )
     for key in content:
         if key not in KEYS:
             raise ValueError(
@@ -263,36 +267,8 @@ def _build_unique_key_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return result
 
 
-def _parse_preprocessing_as_public(file_name: str, content: Mapping[str, Any]) -> PublicKnowledge:
-    """Convert the JSON content of a stored, fitted preprocessing to `PublicKnowledge`.
-
-    This lets a run reuse scales, categories and classes that were fitted on other data, instead of
-    computing them from its private rows.
-    """
-    preparation = parse_table_preprocessing(Path(file_name), content)
-    # Reset the diagnostics, which describe the other table's rows.
-    columns = tuple(
-        replace(each, missing=0, merged=False, unique=False) if isinstance(each, Number) else each
-        for each in preparation.columns
-    )
-    return PublicKnowledge(
-        file_name,
-        columns,
-        preparation.target,
-        (),
-        preparation.learnt,
-        preparation.source,
-        preparation.notation,
-        preparation.marked,
-    )
-
-
 def _normalize_column_section(file_name: str, key: str, section: Any) -> dict[str, Any]:
-    """Check that a JSON section maps column names to entries; return it with normalized names.
-
-    Normalization applies Unicode NFC and collapses whitespace. `file_name` and the section's `key`
-    ("columns" or "target") are for the error message.
-    """
+    """Return a JSON section's entries by column name, in NFC and with whitespace collapsed."""
     if not isinstance(section, Mapping):
         raise ValueError(
             f'{file_name}: {key} must be {{"NAME": [...]}}, got {json.dumps(section)[:40]}'
@@ -360,14 +336,9 @@ def _parse_target(file_name: str, section: Any, task: str) -> Target:
 def _parse_numeric_rule(
     location: str, name: str, spec: Mapping[str, Any], advice: str
 ) -> Range | Number:
-    """Parse a numeric column's JSON entry into its public bounds or its standardization.
+    """Parse {low, high} into a `Range`, or {mean, scale} into a `Number`.
 
-    Args:
-        location: The file and the key, with which error messages begin.
-        name: Name of the column.
-        spec: {low, high} for a `Range`, or {mean, scale} for a `Number`. An optional `fill` is the
-            value that replaces missing cells.
-        advice: The remedy to suggest if the entry has neither form.
+    An optional `fill` replaces missing cells. `advice` is the remedy for an entry of neither form.
     """
     keys = {*spec} - {"fill", "unit"}
     values = [spec[key] for key in spec if key != "unit"]
@@ -410,25 +381,17 @@ def _is_quoted_range(value: Any) -> bool:
 
 
 def _parse_categories(location: str, values: Any, advice: str) -> list[str | None]:
-    """Validate a JSON list of categories, and convert them to text; None means a missing value.
-
-    Raises:
-        ValueError: `values` is not a flat list, or has duplicates. The message begins with
-            `location` (file and key), and in the first case suggests `advice`.
-    """
+    """Validate a JSON list of categories, and convert them to text; None means a missing value."""
     is_flat_list = isinstance(values, list | tuple) and all(
         each is None or isinstance(each, str | int | float) for each in values
     )
     if not is_flat_list:
         raise ValueError(f"{location}: cannot read {json.dumps(values)[:80]}; {advice}")
-    texts = [_normalize_category(each) for each in values]
+    # As in a table's cells, 1.0 becomes "1".
+    plain = [
+        int(each) if isinstance(each, float) and each.is_integer() else each for each in values
+    ]
+    texts = [None if each is None else normalize("NFC", str(each)).strip() for each in plain]
     if len({*texts}) < len(texts):
         raise ValueError(f"{location}: names a value twice, got {json.dumps(values)[:80]}")
     return texts
-
-
-def _normalize_category(value: str | float | None) -> str | None:
-    """Convert a category to text as a table's cells are converted; 1.0 becomes "1"."""
-    if isinstance(value, float) and value.is_integer():
-        value = int(value)
-    return None if value is None else normalize("NFC", str(value)).strip()

@@ -143,11 +143,8 @@ def read_rows(
     Missing-value codes and unit conversions are applied. Rows without a target or a `split_by`
     value are dropped. Duplicate files and settings without effect cause warnings.
 
-    Args:
-        path: A file, or a folder with one for each client.
-        roles: The user's settings for the columns.
-        parse_files: Parses the files with the given column settings, and returns one table per
-            file.
+    `path` is a file, or a folder with one for each client. `parse_files` parses the files with the
+    given column settings, and returns one table per file.
 
     Raises:
         ValueError: No such column, or files with different columns or units.
@@ -212,19 +209,15 @@ def read_rows(
         return rows
     stated = {resolved.target, resolved.client, resolved.split_by, *kept, *(roles.inputs or ())}
     others = [name for name in present if name not in stated]
-    return _apply_grouping(rows, find_grouping(rows.frame, others, dropped, rows.client_ids))
-
-
-def _apply_grouping(rows: TableRows, grouping: Grouping) -> TableRows:
-    """Return the rows with the group column that was found, which is then no input."""
-    if (column := grouping.column) is None:
+    grouping = find_grouping(rows.frame, others, dropped, rows.client_ids)
+    if grouping.column is None:
         return replace(rows, grouping=grouping)
     reason = "is the group column: its rows stay on one side of every split"
     return replace(
         rows,
-        roles=replace(rows.roles, group=column),
-        inputs=[name for name in rows.inputs if name != column],
-        left_out=rows.left_out | {column: reason},
+        roles=replace(rows.roles, group=grouping.column),
+        inputs=[name for name in rows.inputs if name != grouping.column],
+        left_out=rows.left_out | {grouping.column: reason},
         grouping=grouping,
     )
 
@@ -234,16 +227,7 @@ def _resolve_column_roles(
 ) -> ColumnRoles:
     """Resolve the user's target, client, group and date settings to exact column names.
 
-    The user may give a name or a number. Without a target setting, the target is inferred.
-
-    Args:
-        path: The table's file or folder, for messages.
-        sheets: The parsed table of each file.
-        columns: The column names of all files.
-        roles: The user's settings for the columns.
-
-    Raises:
-        ValueError: A column is missing, or no target and input can be chosen.
+    `columns` has the column names of all files. Without a target setting, the target is inferred.
     """
     requested = {key: getattr(roles, key) for key in ("target", "client", "group", "split_by")}
     resolved: dict[str, Any] = {
@@ -305,30 +289,6 @@ def _assign_clients(
     return ids.astype(np.int64), tuple(names)
 
 
-def _list_client_split_column_warnings(rows: TableRows, input_columns: Sequence[str]) -> list[str]:
-    """Return warnings about columns that look like client ids or train/test markers.
-
-    A client column is reported if the rows have no clients, and a train/test column if it is among
-    the model's `input_columns`.
-    """
-    lines = [
-        f"the column {name} seems to name the clients, but is not used to assign rows to clients;"
-        f" give dataset.client={name}"
-        for name in (rows.frame if rows.client_ids is None else ())
-        if _CLIENT_COLUMN_NAME.fullmatch(name) and name not in (rows.target, rows.roles.group)
-    ]
-    for name in filter_column_names_by_dtype(rows.frame, input_columns, "O"):
-        cells = rows.frame[name]
-        if cells.iloc[:1].isna().all() or str(cells.iloc[0]).lower() in SPLIT_BY_NAME:
-            values = {str(value).lower() for value in cells.dropna().unique()}
-            if values & {*SPLIT_NAMES["train"]} and len(values) > 1 and values <= {*SPLIT_BY_NAME}:
-                lines.append(
-                    f"the column {name} seems to name the splits, but it is an input, and its test"
-                    " rows are trained on; drop it, and give these rows as dataset.test"
-                )
-    return lines
-
-
 def check_units_and_values(path: Path, rows: TableRows, input_columns: Sequence[str]) -> Notation:
     """Check the units of the target and inputs, and warn about suspicious values and columns.
 
@@ -355,7 +315,22 @@ def check_units_and_values(path: Path, rows: TableRows, input_columns: Sequence[
         lines += list_client_column_warnings(
             rows.frame, [rows.target, *input_columns], rows.client_ids, rows.client_names
         )
-    lines += _list_client_split_column_warnings(rows, input_columns)
+    else:
+        lines += [
+            f"the column {name} seems to name the clients, but is not used to assign rows to"
+            f" clients; give dataset.client={name}"
+            for name in rows.frame
+            if _CLIENT_COLUMN_NAME.fullmatch(name) and name not in (rows.target, roles.group)
+        ]
+    for name in filter_column_names_by_dtype(rows.frame, input_columns, "O"):
+        cells = rows.frame[name]
+        if cells.iloc[:1].isna().all() or str(cells.iloc[0]).lower() in SPLIT_BY_NAME:
+            values = {str(value).lower() for value in cells.dropna().unique()}
+            if values & {*SPLIT_NAMES["train"]} and len(values) > 1 and values <= {*SPLIT_BY_NAME}:
+                lines.append(
+                    f"the column {name} seems to name the splits, but it is an input, and its test"
+                    " rows are trained on; drop it, and give these rows as dataset.test"
+                )
     for line in lines:
         log.warning("%s: %s", path, line)
     return replace(roles.notation, units=units)

@@ -35,7 +35,7 @@ LAYOUTS = (
 )
 
 
-def list_visible_paths(folder: Path) -> list[Path]:
+def _list_visible_paths(folder: Path) -> list[Path]:
     """Return a folder's entries, sorted by name, without hidden ones and Excel's lock files."""
     return sort_paths(each for each in folder.iterdir() if not each.name.startswith((".", "~$")))
 
@@ -44,8 +44,8 @@ def list_table_files(path: Path) -> list[Path]:
     """Return the table files in a folder, sorted by name; or [path] if it is not a folder."""
     if not path.is_dir():
         return [path]
-    visible = list_visible_paths(path)
-    files = [each for each in visible if each.suffix.lower() in SUFFIXES]
+    visible = _list_visible_paths(path)
+    files = [*filter(_is_table, visible)]
     if not files:
         raise ValueError(
             f"{path}: no tables in the folder; their names end in {format_name_list(SUFFIXES)};"
@@ -65,12 +65,7 @@ def strip_table_suffixes(file: Path) -> str:
 
 
 def tag_same_name_files_as_one_client(sheets: Sequence[Sheet]) -> list[Sheet]:
-    """Mark files with the same base name, such as bern.csv and bern.xlsx, as one client's data.
-
-    Returns:
-        The parsed files in their original order. Those that share a name have it in
-        `layout["owner"]`.
-    """
+    """Mark files with the same base name, such as bern.csv and bern.xlsx, as one client's data."""
     names = merge_fullwidth_spellings(
         [clean_text(strip_table_suffixes(sheet.path)) for sheet in sheets]
     )
@@ -87,15 +82,10 @@ def tag_same_name_files_as_one_client(sheets: Sequence[Sheet]) -> list[Sheet]:
 
 
 def tag_sheet_with_client(sheet: Sheet, client_name: str | None) -> Sheet:
-    """Return a parsed file marked as belonging to the client `client_name`.
-
-    With None the sheet is returned unchanged; an unmarked file is a client of its own.
-    """
-    return (
-        sheet
-        if client_name is None
-        else sheet._replace(layout={**sheet.layout, "owner": client_name})
-    )
+    """Mark a parsed file as a client's, if one is named; an unmarked file is its own client."""
+    if client_name is None:
+        return sheet
+    return sheet._replace(layout={**sheet.layout, "owner": client_name})
 
 
 def map_files_to_clients(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ...]]:
@@ -235,9 +225,10 @@ def find_site_files(folder: Path) -> SiteFiles | None:
     Raises:
         ValueError: Only some tables name their split, or a site has two tables for one.
     """
-    entries = list_visible_paths(folder) if folder.is_dir() else []
+    entries = _list_visible_paths(folder) if folder.is_dir() else []
     if not any(map(_is_table, entries)):
-        entries = [file for one in entries for file in _list_entries(one)]
+        contents = (_list_visible_paths(one) if one.is_dir() else [one] for one in entries)
+        entries = [file for files in contents for file in files]
     places = {file: _parse_site_and_split(file, folder) for file in filter(_is_table, entries)}
     named = {file: place for file, place in places.items() if place is not None}
     trained = {site for site, split in named.values() if split == "train"}
@@ -291,10 +282,6 @@ def _parse_site_and_split(file: Path, folder: Path) -> tuple[str, str] | None:
     if split := SPLIT_BY_NAME.get(file.parent.name.lower()):
         return stem, split
     return (file.parent.name, name.split) if name.split else None
-
-
-def _list_entries(path: Path) -> list[Path]:
-    return list_visible_paths(path) if path.is_dir() else [path]
 
 
 def _is_table(path: Path) -> bool:

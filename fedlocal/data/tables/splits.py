@@ -88,7 +88,7 @@ def build_split_constraints(rows: TableRows) -> Ties | None:
             )
     if date is None:
         return Ties(groups, doubt=doubt)
-    times, _ = parse_time_column(rows.sheets, str(date))
+    times, _ = _parse_time_column(rows.sheets, str(date))
     return Ties(groups, times[frame.index], doubt=doubt)
 
 
@@ -134,11 +134,8 @@ def split_by_date(
     Rows before the cutoff are for training. Groups (such as patients) whose first row is at or
     after the cutoff are for testing. Later rows of the training groups are in neither set.
 
-    Args:
-        rows: The examples.
-        constraints: The group id and the timestamp of each example.
-        test_fraction: Share of the groups to test on, where `test_from` is None.
-        test_from: The cutoff time, as given in the `test_from` setting.
+    `test_from` is the cutoff: an ISO date for a column of dates, and else a number. If it is None,
+    the share `test_fraction` of the groups is tested.
 
     Returns:
         The indices of the training examples, and those of the test examples.
@@ -146,12 +143,24 @@ def split_by_date(
     Raises:
         ValueError: The training or the test set would be empty.
     """
+    import pandas as pd
+
     assert constraints.times is not None
     check_test_fraction(test_fraction)
     column = rows.frame[rows.roles.split_by]
     cutoff = constraints.cut(test_fraction)
     if test_from is not None:
-        cutoff = parse_test_start_time(test_from, parse_time_column(rows.sheets, column.name)[1])
+        _, has_dates = _parse_time_column(rows.sheets, column.name)
+        try:
+            if has_dates:
+                cutoff = pd.to_datetime(str(test_from), format="ISO8601", utc=True).timestamp()
+            else:
+                cutoff = float(test_from)
+        except ValueError:
+            fix = _ISO_DATE_ADVICE if has_dates else "the column has numbers"
+            raise ValueError(
+                f"test_from={test_from} cannot be compared with the column; {fix}"
+            ) from None
     train = np.flatnonzero(constraints.times < cutoff)
     test = np.flatnonzero(constraints.begins()[constraints.groups] >= cutoff)
 
@@ -183,12 +192,6 @@ def find_test_client_ids(
 
     Clients are identified as in the training data: by the client column, or else by the file names
     in a folder. Rows of unknown clients get the index after the last client.
-
-    Args:
-        path: The test file or folder.
-        sheets: The parsed test files.
-        test_frame: The concatenated test rows.
-        train_rows: The training table, which defines the clients.
     """
     import pandas as pd
 
@@ -228,7 +231,7 @@ def check_groups_disjoint(path: Path, test_groups: Column, train_groups: Column)
         )
 
 
-def parse_time_column(sheets: Sequence[Sheet], column_name: str) -> tuple[FloatArray, bool]:
+def _parse_time_column(sheets: Sequence[Sheet], column_name: str) -> tuple[FloatArray, bool]:
     """Convert the time column `column_name` of several tables to numbers in chronological order.
 
     Dates, including integers such as 20240131, become seconds since 1970, and each table may have
@@ -263,14 +266,7 @@ def parse_time_column(sheets: Sequence[Sheet], column_name: str) -> tuple[FloatA
 
 
 def _to_strings_if_dates(cells: Column) -> Column | None:
-    """Return a time column's cells as strings if they need to be parsed as dates.
-
-    This applies to text, and to integers such as 20240131. The result is None for other numbers,
-    such as years, which can be compared as they are.
-
-    Raises:
-        BadCell: The numbers look like dates that end in the year, such as 31012024.
-    """
+    """Return text, and integers such as 20240131, as strings; None for other numbers, as years."""
     if cells.dtype.kind not in "bif":
         return cells
     texts = column_to_strings(cells.drop_duplicates())
@@ -289,11 +285,23 @@ def _parse_timestamps(cells: Column) -> FloatArray:
     array([ 1., 12.])
     """
     import pandas as pd
+    from pandas.tseries.api import guess_datetime_format
 
     distinct = cells.drop_duplicates()
+    sample = distinct.head(20).tolist()
+    if re.match(r"\d{4}(-|\d{4}$)", sample[0]):
+        formats = ["ISO8601"]
+    else:
+        # Dotted dates are day-first, and a leading year is followed by the month.
+        is_dotted = re.match(r"\d\d?\.", sample[0])
+        day_first = [True] if is_dotted else [False, not re.match(r"\d{4}", sample[0])]
+        with warnings.catch_warnings(action="ignore"):
+            guesses = {
+                guess_datetime_format(cell, dayfirst=day) for cell in sample for day in day_first
+            }
+        formats = [*sorted(filter(None, guesses)), *_SHORT_DATE_FORMATS]
     attempts: list[Any] = [
-        pd.to_datetime(distinct, format=date_format, errors="coerce", utc=True)
-        for date_format in _guess_date_formats(distinct.head(20).tolist())
+        pd.to_datetime(distinct, format=one, errors="coerce", utc=True) for one in formats
     ]
     times = max(attempts, key=lambda each: each.count())
     setting = quote_argument(f"dataset.missing=[{cells.name}:VALUE]")
@@ -310,42 +318,3 @@ def _parse_timestamps(cells: Column) -> FloatArray:
         )
     seconds = times.dt.tz_localize(None).to_numpy("datetime64[ms]").astype(np.int64) / 1000
     return seconds[pd.factorize(cells)[0]]
-
-
-def _guess_date_formats(cells: list[str]) -> list[str]:
-    """Return candidate `format` arguments of `pandas.to_datetime` for a sample of date strings."""
-    from pandas.tseries.api import guess_datetime_format
-
-    if re.match(r"\d{4}(-|\d{4}$)", cells[0]):
-        return ["ISO8601"]
-    # Dotted dates are day-first, and a leading year is followed by the month.
-    day_first_options = (
-        [True] if re.match(r"\d\d?\.", cells[0]) else [False, not re.match(r"\d{4}", cells[0])]
-    )
-    with warnings.catch_warnings(action="ignore"):
-        formats = {
-            guess_datetime_format(cell, dayfirst=day) for cell in cells for day in day_first_options
-        }
-    return [*sorted(filter(None, formats)), *_SHORT_DATE_FORMATS]
-
-
-def parse_test_start_time(test_from: str | float, column_has_dates: bool) -> float:
-    """Convert `test_from`, the time at which a table's test set begins, to a number.
-
-    `column_has_dates` says whether the table's time column holds dates. If so, `test_from` is an
-    ISO date, and becomes seconds since 1970. Otherwise it is a plain number.
-
-    Raises:
-        ValueError: A date for a column of numbers, or another value for a column of dates.
-    """
-    import pandas as pd
-
-    try:
-        if not column_has_dates:
-            return float(test_from)
-        return pd.to_datetime(str(test_from), format="ISO8601", utc=True).timestamp()
-    except ValueError:
-        fix = _ISO_DATE_ADVICE if column_has_dates else "the column has numbers"
-        raise ValueError(
-            f"test_from={test_from} cannot be compared with the column; {fix}"
-        ) from None

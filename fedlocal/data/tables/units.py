@@ -1,8 +1,6 @@
 """Check that each column has one unit and one form in all clients' files, and convert units.
 
-Detect differences between clients' files, such as different units.
-
-Such differences look like non-IID data, so they are only reported; the data is not changed.
+Different ranges may be different units or non-IID data, so they are only reported.
 """
 
 import re
@@ -151,10 +149,7 @@ def convert_units(sheet: Sheet, conversions: Sequence[str], columns: Collection[
 def is_conversion_applicable(
     sheet: Sheet, conversion: Conversion, columns: Collection[str]
 ) -> bool:
-    """Return whether a unit conversion applies to any cell in the given columns of a table.
-
-    It applies if a column matches the conversion's name pattern and has values in its source unit.
-    """
+    """Return whether a column that matches a conversion's pattern has values in its source unit."""
     names = [name for name in match_columns(columns, conversion.columns) if name in sheet.frame]
     decimal = sheet.layout.get("decimal")
     units = (
@@ -168,15 +163,10 @@ def is_conversion_applicable(
 def _group_by_unit(
     column: Column, default_unit: str, decimal: str | None
 ) -> dict[str, tuple[Any, Any]]:
-    """Parse a column of cells such as "5 kg" and "11 lb", and group the numbers by their unit.
+    """Parse cells such as "5 kg" and "11 lb" into {unit: (row positions, values)}.
 
-    Args:
-        column: The cells.
-        default_unit: The unit to report if the column is already numeric.
-        decimal: The decimal separator; None if it is unknown.
-
-    Returns:
-        {unit: (row positions, values)}; empty if any cell cannot be parsed as a number.
+    A column that is already numeric has the `default_unit`. The result is empty if any cell cannot
+    be parsed as a number.
     """
     if column.dtype.kind in "bif":
         return {default_unit: (slice(None), column_to_floats(column))}
@@ -240,11 +230,9 @@ def resolve_unit(
             continue
         value_range = None if unit else get_range(table)
         # One value in all rows is a code, in whatever unit.
-        gap = (
-            describe_range_gap({table: value_range, first_table: get_range(first_table)})
-            if value_range and value_range[0] < value_range[1]
-            else ""
-        )
+        gap = ""
+        if value_range and value_range[0] < value_range[1]:
+            gap = describe_range_gap({table: value_range, first_table: get_range(first_table)})
         if unit or gap:
             statement = f"is in {unit}" if unit else "has no unit"
             raise ValueError(
@@ -307,15 +295,10 @@ def list_client_column_warnings(
 ) -> list[str]:
     """Return warnings about columns whose ranges differ between clients.
 
-    Args:
-        frame: The rows of all clients.
-        columns: Names of the columns to compare.
-        client_ids: Client index of each row, [n].
-        client_names: Name of each client.
+    `client_ids` has the client of each row, [n], as an index of `client_names`.
     """
-    largest: list[int] = np.argsort(-np.bincount(client_ids), kind="stable")[
-        :MAX_COMPARED_CLIENTS
-    ].tolist()
+    by_size = np.argsort(-np.bincount(client_ids), kind="stable")
+    largest: list[int] = by_size[:MAX_COMPARED_CLIENTS].tolist()
     rows = {
         client_names[k]: sample_evenly(np.flatnonzero(client_ids == k)) for k in sorted(largest)
     }
@@ -323,13 +306,10 @@ def list_client_column_warnings(
     numeric_columns = filter_column_names_by_dtype(frame, columns[:MAX_COMPARED_COLUMNS], "if")
     for block_names, block in iterate_numeric_blocks(frame, numeric_columns):
         for name, values in zip(block_names, block, strict=True):
-            ranges[name] = describe_range_gap(
-                {client: estimate_p10_p90(values[indices]) for client, indices in rows.items()}
-            )
-            if ranges[name] and _differ_in_sign_and_skewness(
-                [values[indices] for indices in rows.values()]
-            ):
-                ranges[name] = ""
+            samples = {client: values[indices] for client, indices in rows.items()}
+            gap = describe_range_gap({client: estimate_p10_p90(x) for client, x in samples.items()})
+            if gap and not _differ_in_sign_and_skewness([*samples.values()]):
+                ranges[name] = gap
     return format_range_warnings(ranges)
 
 

@@ -9,8 +9,6 @@ import pandas as pd
 import pytest
 
 from fedlocal.data.tables.files import layout, parsing
-from fedlocal.data.tables.files import layout as header
-from fedlocal.data.tables.files import parsing as examples
 from fedlocal.data.tables.files.frames import read_table_file
 from fedlocal.data.tables.fitting import Category
 from tests.support.data.files import written
@@ -104,8 +102,8 @@ def test_a_layout_stands_in_place_of_all_guesses(tmp_path, monkeypatch):
     }
     for module, guesses in (
         (layout, ("find_separator", "infer_decimal_sign")),
-        (header, ("_count_title_rows", "_is_header_row", "_starts_with_unit_row")),
-        (examples, ("_is_last_row_footnote", "_is_last_row_totals")),
+        (layout, ("_count_title_rows", "_is_header_row", "_starts_with_unit_row")),
+        (parsing, ("_is_last_row_footnote", "_is_last_row_totals")),
     ):
         for guess in guesses:
             monkeypatch.setattr(module, guess, None)

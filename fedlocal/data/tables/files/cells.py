@@ -149,6 +149,11 @@ def is_boolean(cell: str) -> bool:
     return cell.lower() in _BOOLEANS
 
 
+def is_summary_row_label(cell: str) -> bool:
+    """Return whether a cell is a word such as "Total" or "Average" that labels a summary row."""
+    return cell.rstrip(" :").lower() in TOTAL_LABELS
+
+
 def infer_decimal_sign(cells: Iterable[str]) -> str | None:
     """Infer the decimal separator by majority vote of the cells; None if no cell decides it.
 
@@ -165,9 +170,7 @@ def infer_decimal_sign(cells: Iterable[str]) -> str | None:
 def parse_text_column(column: Any, decimal_sign: str | None) -> tuple[Any, str]:
     """Parse a text column as float64, int64 or bool if possible, else as stripped text in NFC.
 
-    Args:
-        column: A pandas Series of text.
-        decimal_sign: The file's decimal separator, or None if no cell shows it.
+    `decimal_sign` is the file's decimal separator, or None if no cell shows it.
 
     Returns:
         The parsed column, and the unit that all of its numbers share, or "": 20 % gives 20 and "%".
@@ -208,12 +211,8 @@ def to_clean_text_column(column: Any) -> Any:
 def _unfactorize_text_column(distinct_texts: list[str], codes: Any, original_column: Any) -> Any:
     """Rebuild a pandas Series of strings from the result of `pandas.factorize`.
 
-    Full-width spellings are merged with their ASCII equivalents where both occur.
-
-    Args:
-        distinct_texts: The distinct strings. An empty string becomes a missing value.
-        codes: Each row's index into `distinct_texts`, or -1 for a missing value.
-        original_column: The original Series, whose index the result gets.
+    An empty string becomes a missing value. Full-width spellings are merged with their ASCII
+    equivalents where both occur.
     """
     import pandas as pd
 
@@ -248,21 +247,6 @@ def clean_text(value: Any) -> str:
     return _SPACES.sub(" ", unicodedata.normalize("NFC", str(value)).strip(BLANKS))
 
 
-def list_words(cells: list[str], decimal_sign: str) -> list[str]:
-    """Return the cells that are neither missing nor numbers, which may share a unit.
-
-    >>> list_words(["7 kg", "none", "8.5 kg", "-"], ".")
-    ['none']
-    """
-    numeric = [cell for cell in cells if any(map(str.isdecimal, cell))]
-    bare = dict(zip(numeric, _strip_shared_unit(numeric)[0], strict=True))
-    return [
-        cell
-        for cell in cells
-        if not (is_missing(cell) or is_number(bare.get(cell, cell), decimal_sign))
-    ]
-
-
 def _strip_shared_unit(cells: list[str]) -> tuple[list[str], str]:
     """Return the cells without the unit that all of them have, and the unit.
 
@@ -278,22 +262,15 @@ def _strip_shared_unit(cells: list[str]) -> tuple[list[str], str]:
     is_shared = all(cell.startswith(prefix) and cell.endswith(suffix) for cell in present)
     if not prefix + suffix or month or not is_shared:
         return cells, ""
-    return [
-        cell.removeprefix(prefix).removesuffix(suffix).strip() for cell in cells
-    ], prefix + suffix
+    bare = [cell.removeprefix(prefix).removesuffix(suffix).strip() for cell in cells]
+    return bare, prefix + suffix
 
 
 def _parse_numbers_or_booleans(cells: list[str], decimal_sign: str | None) -> list[Any] | None:
     """Parse a column's strings as numbers or as Booleans, with None for each missing cell.
 
-    `decimal_sign` is the file's decimal separator, or None if it is unknown.
-
-    Returns:
-        The values. None if the cells are neither all numbers nor all Booleans, or if an integer is
-        too large for float64 to hold exactly.
-
-    Raises:
-        ValueError: The values depend on the decimal separator, which is unknown.
+    The result is None if the cells are neither all numbers nor all Booleans, or if an integer is
+    too large for float64 to hold exactly.
     """
     plain = [cell.translate(_TO_ASCII) for cell in cells]
     present = [*filterfalse(is_missing, plain)]
@@ -329,24 +306,12 @@ def _parse_number(cell: str, decimal_sign: str) -> float | int | None:
     return float(integer_part + rest.replace(",", ".")) if rest else int(integer_part)
 
 
-def is_summary_row_label(cell: str) -> bool:
-    """Return whether a cell is a word such as "Total" or "Average" that labels a summary row."""
-    return cell.rstrip(" :").lower() in TOTAL_LABELS
-
-
 def convert_to_inferred_dtypes(
     path: Path, frame: Any, decimal_sign: str | None, text_columns: set[str]
 ) -> tuple[Any, Units]:
-    """Convert each column to float64, int64, bool or text, whichever fits its cells.
+    """Convert each column but the `text_columns` to float64, int64 or bool if its cells allow it.
 
-    Args:
-        path: The file, for error messages.
-        frame: The parsed table.
-        decimal_sign: The file's decimal separator, or None if it is unknown.
-        text_columns: Columns that stay text.
-
-    Returns:
-        The converted frame, and the unit of each column whose cells state one.
+    The second result has the unit of each column whose cells state one.
     """
     import numpy as np
     import pandas as pd
@@ -422,13 +387,8 @@ def describe_almost_numeric_columns(
 ) -> dict[str, str]:
     """Explain, for each text column that is mostly numbers, which cells keep it from being numeric.
 
-    Args:
-        frame: The table's text columns.
-        decimal_sign: The decimal separator, "." or ",".
-        find_lines: Converts row indices to line numbers in the file.
-
-    Returns:
-        A dict from column name to a message with the first such cell, its line and a remedy.
+    Each message has the first such cell, its line and a remedy. `frame` has only text columns, and
+    `find_lines` converts its row indices to line numbers in the file.
     """
     cells_by_column = {
         name: cells
@@ -436,10 +396,18 @@ def describe_almost_numeric_columns(
         if len(cells := _find_stray_text_cells(column, decimal_sign))
     }
     first_lines = find_lines([cells.index[0] for cells in cells_by_column.values()])
-    return {
-        name: _describe_non_numeric_cells(cells_by_column[name], line)
-        for name, line in zip(cells_by_column, first_lines, strict=True)
-    }
+    messages = {}
+    for (name, cells), line in zip(cells_by_column.items(), first_lines, strict=True):
+        cell = cells.iloc[0]
+        advice = "correct it or leave it empty"
+        if re.fullmatch(r"""[^\d"'\\\n]{1,40}""", cell):
+            word = cell if cell.isalpha() and cell.isascii() else f'"{cell}"'
+            setting = quote_argument(f"dataset.missing=[{word}]")
+            advice = f"if it means a missing value, set {setting}"
+        advice = _suggest_number_fix(cell) or advice
+        more = f" and {len(cells) - 1} more" * (len(cells) > 1)
+        messages[name] = f"{cell[:40]!r} in line {line}{more} ({advice})"
+    return messages
 
 
 def _find_stray_text_cells(column: Any, decimal_sign: str) -> Any:
@@ -451,8 +419,15 @@ def _find_stray_text_cells(column: Any, decimal_sign: str) -> Any:
     """
     # Check the first rows first, to skip text columns quickly.
     for sample in ((present := column.dropna()).head(1000), present):
-        distinct = sample.unique().tolist()
-        words = list_words(distinct, decimal_sign)
+        distinct: list[str] = sample.unique().tolist()
+        # Numbers may share a unit.
+        numeric = [cell for cell in distinct if any(map(str.isdecimal, cell))]
+        bare = dict(zip(numeric, _strip_shared_unit(numeric)[0], strict=True))
+        words = [
+            cell
+            for cell in distinct
+            if not (is_missing(cell) or is_number(bare.get(cell, cell), decimal_sign))
+        ]
         stray = sample[sample.isin(words)]
         are_codes = sum(word[0].isalpha() for word in words) > max(5, len(distinct) / 10)
         are_most = 2 * len(stray) > len(sample) and 2 * len(words) > len(distinct)
@@ -468,33 +443,13 @@ def _suggest_number_fix(cell: str) -> str:
     )
 
 
-def _describe_non_numeric_cells(cells: Any, line: int) -> str:
-    """Format a message about a column's non-numeric `cells`, with a suggested fix.
-
-    The message quotes the first cell, whose line number in the file is `line`, and counts the rest.
-    """
-    cell = cells.iloc[0]
-    advice = "correct it or leave it empty"
-    if re.fullmatch(r"""[^\d"'\\\n]{1,40}""", cell):
-        word = cell if cell.isalpha() and cell.isascii() else f'"{cell}"'
-        advice = f"if it means a missing value, set {quote_argument(f'dataset.missing=[{word}]')}"
-    more = f" and {len(cells) - 1} more" * (len(cells) > 1)
-    return f"{cell[:40]!r} in line {line}{more} ({_suggest_number_fix(cell) or advice})"
-
-
 def replace_na_words_with_missing(
     path: Path, column_name: str, column: Any, keeps_na_words: bool
 ) -> Any:
     """Replace words such as "NA" and "None" in a class or client column by missing values.
 
     A warning is logged, because only the user knows whether such a word is a real class or client.
-
-    Args:
-        path: The file, for the warning.
-        column_name: Name of the column, for the warning.
-        column: A pandas Series of strings.
-        keeps_na_words: Whether these words are real names, so that the column is returned
-            unchanged.
+    `keeps_na_words` says that it is.
     """
     is_missing_word = column.isin(MISSING_WORDS)
     if keeps_na_words or not is_missing_word.any():

@@ -123,35 +123,30 @@ def read_table_file(
     options |= dict(texts=texts, target=target, client=client, keep=keep)
     options |= dict(names=names, verbatim=verbatim)
     with wrap_memory_errors(path):
-        if check_size_and_read_magic(path) == PARQUET_MAGIC:
-            return _read_parquet_table(path, options)
-        source = read_table_source(path, options.get("sheet"), options.get("encoding"))
-        return _parse_delimited_table(source, {**options, **source.fixed_options})
-
-
-def _read_parquet_table(path: Path, options: ReadOptions) -> Sheet:
-    """Read a Parquet file as a table with unique column names and inferred column types."""
-    frame = read_parquet(path)
-    frame.columns = names = make_unique_names(map(str, frame.columns))
-    clients = [names[place] for place in find_column_positions(names, options["client"])]
-    text_columns = {
-        name for name in clients if has_numeric_collisions(to_clean_text_column(frame[name]))
-    }
-    line = range(1, len(frame) + 1).__getitem__
-    sheet = Sheet(path, frame, "", {}, {}, {"decimal": "."}, line)
-    if options["verbatim"]:
-        return sheet
-    sheet = _convert_table_dtypes(sheet, options, text_columns, partial(map, line))
-    return sheet._replace(frame=cast_integral_floats(sheet.frame))
+        if check_size_and_read_magic(path) != PARQUET_MAGIC:
+            source = read_table_source(path, options.get("sheet"), options.get("encoding"))
+            return _parse_delimited_table(source, {**options, **source.fixed_options})
+        frame = read_parquet(path)
+        frame.columns = columns = _make_unique_names(map(str, frame.columns))
+        clients = [columns[place] for place in _find_column_positions(columns, client)]
+        text_columns = {
+            name for name in clients if has_numeric_collisions(to_clean_text_column(frame[name]))
+        }
+        line = range(1, len(frame) + 1).__getitem__
+        sheet = Sheet(path, frame, "", {}, {}, {"decimal": "."}, line)
+        if verbatim:
+            return sheet
+        sheet = _convert_table_dtypes(sheet, options, text_columns, partial(map, line))
+        return sheet._replace(frame=cast_integral_floats(sheet.frame))
 
 
 def _parse_delimited_table(source: Source, options: ReadOptions) -> Sheet:
     """Detect the layout of a text table, parse it, drop non-data rows, and infer column types."""
     layout = detect_table_layout(source, options)
     frame, text_positions = _parse_rows(source, layout, options)
-    frame, header_names, column_note = match_columns_to_header(source, layout, frame)
-    names = make_unique_names(header_names.get(place, "") for place in frame.columns)
-    kept = frame.columns[[*find_column_positions(names, *options["keep"], patterns=True)]]
+    frame, header_names, column_note = _match_columns_to_header(source, layout, frame)
+    names = _make_unique_names(header_names.get(place, "") for place in frame.columns)
+    kept = frame.columns[[*_find_column_positions(names, *options["keep"], patterns=True)]]
     frame, trailing_counts, row_notes = drop_non_data_rows(
         source.path,
         frame,
@@ -162,15 +157,8 @@ def _parse_delimited_table(source: Source, options: ReadOptions) -> Sheet:
     frame.columns = names
     name_of = dict(zip(positions, names, strict=True))
     units = {name_of[k]: unit for k, unit in enumerate(layout.units) if unit and k in name_of}
-    sheet = Sheet(
-        source.path,
-        frame,
-        "",
-        units,
-        {},
-        {**source.fixed_options, **layout.options, **trailing_counts},
-        int,
-    )
+    read_options = {**source.fixed_options, **layout.options, **trailing_counts}
+    sheet = Sheet(source.path, frame, "", units, {}, read_options, int)
     if not options["verbatim"]:
         text_columns = {name_of[k] for k in text_positions}
         find_lines = partial(find_line_numbers, source, layout)
@@ -180,15 +168,11 @@ def _parse_delimited_table(source: Source, options: ReadOptions) -> Sheet:
     missing_note = format_count_note(
         len(sheet.frame) - len(frame), "row", "of missing values left out"
     )
-    notes = ", ".join(
-        filter(
-            None, [source.note, *layout.notes, column_note, *row_notes, missing_note, sheet.notes]
-        )
-    )
+    notes = [source.note, *layout.notes, column_note, *row_notes, missing_note, sheet.notes]
     line = partial(_find_row_line_number, source.path, source.fixed_options, layout, frame.index)
     return sheet._replace(
         frame=cast_integral_floats(frame.reset_index(drop=True)),
-        notes=notes,
+        notes=", ".join(filter(None, notes)),
         find_line=line,
         row_positions=frame.index,
     )
@@ -206,10 +190,10 @@ def _parse_rows(source: Source, layout: TextLayout, options: ReadOptions) -> tup
     """
     if options["verbatim"]:
         return parse_table_body(source, layout, range(layout.width)), []
-    names = make_unique_names(
+    names = _make_unique_names(
         [""] * layout.has_index_column + (layout.names or [""] * layout.width)
     )
-    find = partial(find_column_positions, names)
+    find = partial(_find_column_positions, names)
     # A target of numbers is left to pandas.
     name_positions = find(options["client"]) | (find(options["target"]) & {*layout.text_positions})
     frame = parse_table_body(source, layout, name_positions)
@@ -233,16 +217,13 @@ def _convert_table_dtypes(
     The result also records units that were stripped from numbers, such as "%", and the cells that
     keep a mostly numeric column from being converted.
 
-    Args:
-        sheet: The parsed table.
-        options: Has `texts`, the names or patterns of columns that stay text.
-        text_columns: Further columns that stay text.
-        find_lines: Maps row indices to line numbers in the file.
+    `text_columns` and those of `options["texts"]` stay text. `find_lines` maps row indices to line
+    numbers in the file.
     """
     names = sheet.frame.columns.tolist()
     decimal = sheet.layout["decimal"]
     forced_text = text_columns | {
-        names[place] for place in find_column_positions(names, *options["texts"], patterns=True)
+        names[place] for place in _find_column_positions(names, *options["texts"], patterns=True)
     }
     frame, units = convert_to_inferred_dtypes(sheet.path, sheet.frame, decimal, forced_text)
     text_frame = frame.select_dtypes(exclude=["number", "bool"])
@@ -259,19 +240,13 @@ def _find_row_line_number(
 ) -> int:
     """Reopen a table file to find the line number of a data frame row, for an error message.
 
-    Args:
-        path: The file.
-        fixed_options: Its worksheet or its encoding.
-        layout: The file's detected format.
-        row_positions: For each row of the frame, its position in the file's body before rows were
-            dropped.
-        row: Index of the row in the frame.
+    `row_positions` has each row's position in the file's body before rows were dropped.
     """
     source = read_table_source(path, fixed_options.get("sheet"), fixed_options.get("encoding"))
     return find_line_numbers(source, layout, [row_positions[row]])[0]
 
 
-def match_columns_to_header(
+def _match_columns_to_header(
     source: Source, layout: TextLayout, frame: Any
 ) -> tuple[Any, dict[int, str], str]:
     """Match a parsed frame's columns to the header, and drop those that are unnamed and empty.
@@ -308,15 +283,14 @@ def match_columns_to_header(
 def _is_index_column(first_column: Any) -> bool:
     """Return whether a table's first column looks like a row index: 1, 2, ..., or unique names.
 
-    R writes such a column without a name, so that the rows have one more cell than the header. This
-    check tells that case from an error, such as a decimal comma in a comma-separated file.
+    Otherwise an extra cell in each row is an error, such as a decimal comma among commas.
     """
     if first_column.dtype == "int64":
         return first_column.tolist() == list(range(1, len(first_column) + 1))
     return first_column.dtype != "float64" and first_column.is_unique
 
 
-def make_unique_names(raw_names: Iterable[str]) -> list[str]:
+def _make_unique_names(raw_names: Iterable[str]) -> list[str]:
     """Return unique column names, with whitespace and Unicode form normalized.
 
     An empty name becomes "column N", and repeats of a name "x" become "x.1", "x.2" and so on.
@@ -335,15 +309,13 @@ def make_unique_names(raw_names: Iterable[str]) -> list[str]:
     return names
 
 
-def find_column_positions(
+def _find_column_positions(
     names: list[str], *wanted: str | int | None, patterns: bool = False
 ) -> set[int]:
     """Return the 0-based positions of the `wanted` columns; unknown columns are skipped.
 
-    Args:
-        names: The table's column names.
-        wanted: Names or 1-based numbers. A name without an exact match is matched ignoring case.
-        patterns: Whether a wanted name may be a glob pattern.
+    They are names, 1-based numbers or, with `patterns`, glob patterns. A name without an exact
+    match is matched ignoring case.
     """
     exact = {name: position for position, name in enumerate(names)}
     folded: dict[str, list[int]] = {}
@@ -357,16 +329,13 @@ def find_column_positions(
         case_matches = folded.get(each.casefold(), [])
         if patterns and re.search(r"[*?[]", each):
             matches += [position for name, position in exact.items() if fnmatchcase(name, each)]
-            pattern_matches = (
-                positions
+            pattern_matches = [
+                position
                 for name, positions in folded.items()
                 if fnmatchcase(name, each.casefold())
-            )
-            return (
-                matches
-                or case_matches
-                or [position for positions in pattern_matches for position in positions]
-            )
+                for position in positions
+            ]
+            return matches or case_matches or pattern_matches
         return matches or case_matches * (len(case_matches) == 1)
 
     return {position for each in wanted if each is not None for position in find(each)}

@@ -4,7 +4,7 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -76,6 +76,33 @@ class TextLayout(NamedTuple):
     notes: list[str]
 
 
+class Row(NamedTuple):
+    """One row of a delimited text file; quoted cells may make it span several lines.
+
+    Attributes:
+        cells: The row's cells; empty for a blank line.
+        line: Number of the row's first line, from 1.
+        last_line: Number of the row's last line.
+    """
+
+    cells: list[str]
+    line: int
+    last_line: int
+
+    @property
+    def num_filled(self) -> int:
+        """Number of non-empty cells."""
+        return len(self.cells) - self.cells.count("")
+
+    @property
+    def sampled_cells(self) -> list[str]:
+        """The first and last `CELLS_PER_END` cells, from which the layout is inferred."""
+        return self.cells[:CELLS_PER_END] + self.cells[CELLS_PER_END:][-CELLS_PER_END:]
+
+    def __str__(self) -> str:
+        return " ".join(", ".join(self.sampled_cells).splitlines())[:80]
+
+
 def detect_table_layout(source: Source, options: ReadOptions) -> TextLayout:
     """Infer a text table's separator, header and decimal sign from its first lines.
 
@@ -88,55 +115,7 @@ def detect_table_layout(source: Source, options: ReadOptions) -> TextLayout:
     sample = file.readlines(MIN_SAMPLE_BYTES)[:MAX_SAMPLE_LINES]
     sample += islice(file, max(0, MIN_SAMPLE_LINES - len(sample)))
     lines = [line.decode() for line in sample]
-    _check_max_columns(source, lines)
-    # Excel understands such a first line.
-    declared = re.fullmatch(r'"?sep=(.)"?\s*', lines[0], re.IGNORECASE) if lines else None
-    table_lines = ["\n", *lines[1:]] if declared else lines
-    separator = options.get("separator") or (
-        declared[1] if declared else find_separator(table_lines, not options.get("verbatim"))
-    )
-    rows = parse_and_strip_rows(table_lines, separator)
-    if sum(map(len, sample)) < len(source.content):
-        # The sample may end in the middle of a row.
-        rows = rows[:-1]
-    rows = [row for row in rows if any(row.cells)]
-    if not rows:
-        raise FileRefused(f"{source.path}: holds no table")
-    num_titles, first, header, units = find_header(source, rows, options)
-    if not (examples := rows[num_titles + header + units :]):
-        raise FileRefused(f"{source.path}: no examples below the header {first}")
-    decimal = (
-        options["decimal"] if "decimal" in options else _detect_decimal_sign(examples, separator)
-    )
-    last = rows[num_titles + units]
-    skipped_lines = last.last_line if header else first.line - 1
-    dialect: dict[str, Any] = {"separator": separator, "decimal": decimal}
-    return TextLayout(
-        **dialect,
-        body_offset=sum(map(len, sample[:skipped_lines])),
-        skipped_lines=skipped_lines,
-        names=first.cells if header else None,
-        has_index_column=header and any(examples[0].cells[len(first.cells) :]),
-        units=[*map(parse_unit, last.cells)] if units else [],
-        width=max(len(row.cells) for row in (first, *rows[num_titles + header :])),
-        typical_width=find_most_common_cell_count(examples),
-        text_positions=_find_text_columns(examples),
-        options=dialect | {"above": first.line - 1, "header": header, "units": units},
-        notes=[
-            f"separated by {SEPARATORS.get(separator, separator)}" * (separator != ","),
-            "decimal commas" * (decimal == ","),
-            format_count_note(num_titles, "line", "above the header left out"),
-            f"line {source.to_original_line(last.line)} ({last}) left out" * units,
-            "no header" * (not header),
-        ],
-    )
-
-
-def _check_max_columns(source: Source, lines: list[str]) -> None:
-    """Raise FileRefused if one of a table's `lines` has more than `MAX_COLUMNS` cells.
-
-    The check runs before parsing, which would take too much time and memory for such a line.
-    """
+    # Parsing a line with too many cells would take too much time and memory.
     for number, line in enumerate(lines, start=1):
         unquoted = re.sub(r'"[^"]*"', "", line) if len(line) >= MAX_COLUMNS else ""
         separators = max(map(unquoted.count, ",;\t|"))
@@ -148,16 +127,53 @@ def _check_max_columns(source: Source, lines: list[str]) -> None:
                 " limit; check that each row ends with a line break"
             )
 
+    # Excel understands such a first line.
+    declared = re.fullmatch(r'"?sep=(.)"?\s*', lines[0], re.IGNORECASE) if lines else None
+    table_lines = ["\n", *lines[1:]] if declared else lines
+    separator = options.get("separator") or (
+        declared[1] if declared else find_separator(table_lines, not options.get("verbatim"))
+    )
+    rows = _parse_and_strip_rows(table_lines, separator)
+    if sum(map(len, sample)) < len(source.content):
+        # The sample may end in the middle of a row.
+        rows = rows[:-1]
+    rows = [row for row in rows if any(row.cells)]
+    if not rows:
+        raise FileRefused(f"{source.path}: holds no table")
+    num_titles, first, header, units = _find_header(source, rows, options)
+    if not (examples := rows[num_titles + header + units :]):
+        raise FileRefused(f"{source.path}: no examples below the header {first}")
 
-def _detect_decimal_sign(rows: list[Row], separator: str) -> str | None:
-    """Infer whether the numbers in a table's `rows` use "." or "," as the decimal sign.
-
-    If no number settles this, the result is "." when the column `separator` is a comma, and None
-    otherwise.
-    """
-    sign = infer_decimal_sign(cell for row in rows for cell in row.sampled_cells)
-    sign = sign or infer_decimal_sign(cell for row in rows for cell in row.cells)
-    return sign or ("." if separator == "," else None)
+    if "decimal" in options:
+        decimal = options["decimal"]
+    else:
+        decimal = infer_decimal_sign(cell for row in examples for cell in row.sampled_cells)
+        decimal = decimal or infer_decimal_sign(cell for row in examples for cell in row.cells)
+        decimal = decimal or ("." if separator == "," else None)
+    last = rows[num_titles + units]
+    skipped_lines = last.last_line if header else first.line - 1
+    unit_cells = last.cells if units else []
+    bare_units = [cell[1:-1].strip() if BRACKETS.fullmatch(cell) else cell for cell in unit_cells]
+    dialect: dict[str, Any] = {"separator": separator, "decimal": decimal}
+    return TextLayout(
+        **dialect,
+        body_offset=sum(map(len, sample[:skipped_lines])),
+        skipped_lines=skipped_lines,
+        names=first.cells if header else None,
+        has_index_column=header and any(examples[0].cells[len(first.cells) :]),
+        units=["" if is_missing(unit) else unit for unit in bare_units],
+        width=max(len(row.cells) for row in (first, *rows[num_titles + header :])),
+        typical_width=_find_most_common_cell_count(examples),
+        text_positions=_find_text_columns(examples),
+        options=dialect | {"above": first.line - 1, "header": header, "units": units},
+        notes=[
+            f"separated by {SEPARATORS.get(separator, separator)}" * (separator != ","),
+            "decimal commas" * (decimal == ","),
+            format_count_note(num_titles, "line", "above the header left out"),
+            f"line {source.to_original_line(last.line)} ({last}) left out" * units,
+            "no header" * (not header),
+        ],
+    )
 
 
 def _find_text_columns(rows: list[Row]) -> list[int]:
@@ -178,7 +194,7 @@ def _find_text_columns(rows: list[Row]) -> list[int]:
     ]
 
 
-def find_header(
+def _find_header(
     source: Source, rows: list[Row], options: ReadOptions
 ) -> tuple[int, Row, bool, bool]:
     """Locate the header among a file's first rows, unless `options` already specifies it.
@@ -200,7 +216,12 @@ def find_header(
         name = first.cells[0].lstrip("# ")
         first = first._replace(cells=[name] * bool(name) + first.cells[1:])
     below = _select_data_rows(first, below)
-    if header is None and _has_expected_name(first, below, options.get("names", ())):
+    other_rows = [row.cells for row in below if row.cells != first.cells]
+    # An expected name that recurs below the row, as y, is a value.
+    if header is None and any(
+        cell.lower() in options.get("names", ()) and cell not in _list_present_cells(other_rows, k)
+        for k, cell in enumerate(first.cells)
+    ):
         header = True
     elif header is None and options.get("verbatim"):
         # Texts give no evidence. Without names, they follow the number of their class.
@@ -229,16 +250,13 @@ def _count_title_rows(rows: list[Row]) -> int:
     Such a row contains text and fills at most half of the table's columns, or ends in an empty cell
     directly above a complete header.
     """
-    width = find_most_common_cell_count(rows)
+    width = _find_most_common_cell_count(rows)
     for index, row in enumerate(rows):
         if not row.cells[-1] and _has_full_header(rows[index + 1 :], width):
             return index + 1
-        if (
-            not row.cells[0]
-            and row.num_filled == width - 1
-            and not _has_full_header(rows[index + 1 :], width)
-        ):
-            # R and pandas leave the first name out.
+        # R and pandas leave the first name out.
+        lacks_first_name = not row.cells[0] and row.num_filled == width - 1
+        if lacks_first_name and not _has_full_header(rows[index + 1 :], width):
             return index
         has_text = any(
             cell and not is_number_in_either_notation(cell) for cell in row.sampled_cells
@@ -249,11 +267,7 @@ def _count_title_rows(rows: list[Row]) -> int:
 
 
 def _has_full_header(rows: list[Row], width: int) -> bool:
-    """Return whether `rows` begin with a complete header that is followed by data.
-
-    The first row must have `width` cells, none of them missing or numeric. The second row must
-    contain a number.
-    """
+    """Return whether `rows` begin with `width` names, followed by a row with a number."""
     if len(rows) < 2 or len(rows[0].cells) != width or any(map(is_missing, rows[0].cells)):
         return False
     return not any(map(is_number_in_either_notation, rows[0].sampled_cells)) and any(
@@ -262,10 +276,7 @@ def _has_full_header(rows: list[Row], width: int) -> bool:
 
 
 def _select_data_rows(first_row: Row, rows: list[Row]) -> list[Row]:
-    """Return the data rows among `rows`, without repeated headers, trailing totals or footnotes.
-
-    `first_row` is the table's first row, which may be its header, and `rows` are the rows below it.
-    """
+    """Return the `rows` below the table's first, without repeated headers, totals or footnotes."""
     if not any(map(is_number_in_either_notation, first_row.sampled_cells)):
         rows = rows[:1] + [row for row in rows[1:] if row.cells != first_row.cells]
     while len(rows) > 1:
@@ -282,19 +293,13 @@ def _is_class_number(cell: str) -> bool:
     return cell.isdecimal() or is_number_in_either_notation(cell)
 
 
-def _has_expected_name(row: Row, rows_below: list[Row], names: Collection[str]) -> bool:
-    """Return whether a row has one of these names. One that recurs below it, as y, is a value."""
-    below = [one.cells for one in rows_below if one.cells != row.cells]
-    return any(
-        cell.lower() in names and cell not in _list_present_cells(below, position)
-        for position, cell in enumerate(row.cells)
-    )
-
-
 def _is_header_row(row: Row, rows_below: list[Row]) -> bool | None:
     """Return whether a row is a header, judging by the cells below it; None if in doubt."""
     first = row.sampled_cells
-    num_numbered = _count_integer_column_names(row.cells)
+    # Consecutive integers are names if they start at 0, as pandas' default names do, or at a year.
+    numbers = [int(cell) for cell in row.cells if cell.isdecimal() and len(cell) < 5]
+    rising = bool(numbers) and numbers == list(range(numbers[0], numbers[0] + len(numbers)))
+    num_numbered = len(numbers) if rising and (numbers[0] == 0 or 1900 <= numbers[0] <= 2100) else 0
     is_all_text = not any(map(is_number_in_either_notation, row.sampled_cells))
     below = [
         each.sampled_cells
@@ -324,11 +329,9 @@ def _is_header_row(row: Row, rows_below: list[Row]) -> bool | None:
     ) or not (rows_below or data_votes):
         return True
     # A short run of consecutive numbers may also be an example.
-    return (
-        None
-        if 1 < num_numbered <= 4 or bool(header_votes) == bool(data_votes)
-        else header_votes > 0
-    )
+    if 1 < num_numbered <= 4 or bool(header_votes) == bool(data_votes):
+        return None
+    return header_votes > 0
 
 
 def _starts_with_unit_row(rows: list[Row]) -> bool:
@@ -348,25 +351,13 @@ def _starts_with_unit_row(rows: list[Row]) -> bool:
         if column and all(map(is_number_in_either_notation, column))
     ]
     known = [cell for cell in units if not is_missing(cell)]
-    if (
-        not known
-        or any(map(DATA_VALUE_PATTERN.search, known))
-        or any(cell in values for cell, values in columns)
-    ):
+    has_data = any(map(DATA_VALUE_PATTERN.search, known))
+    if not known or has_data or any(cell in values for cell, values in columns):
         return False
     bracketed = all(is_missing(cell) or BRACKETS.fullmatch(cell) for cell in first)
     # Where a cell is empty, a value may be missing; but not all others of an example.
     has_only_units = len(first) > 2 and sum(map(bool, first)) == len(known)
     return bracketed or has_only_units or (len(units) > 1 and len(known) > ("" in units))
-
-
-def parse_unit(cell: str) -> str:
-    """Extract the measurement unit from a cell below a column name: "[kg]" gives "kg".
-
-    A placeholder for no unit, such as "-", gives "".
-    """
-    bare = cell[1:-1].strip() if BRACKETS.fullmatch(cell) else cell
-    return "" if is_missing(bare) else bare
 
 
 def _list_present_cells(rows: list[list[str]], position: int) -> list[str]:
@@ -376,44 +367,6 @@ def _list_present_cells(rows: list[list[str]], position: int) -> list[str]:
         for cells in rows
         if position < len(cells) and not is_missing(cells[position])
     ]
-
-
-def _count_integer_column_names(cells: list[str]) -> int:
-    """Count the integers in a possible header row if they look like column names; else return 0.
-
-    They look like names if they are consecutive and start at 0, as pandas' default names do, or at
-    a year from 1900 to 2100.
-    """
-    numbers = [int(cell) for cell in cells if cell.isdecimal() and len(cell) < 5]
-    rising = bool(numbers) and numbers == list(range(numbers[0], numbers[0] + len(numbers)))
-    return len(numbers) if rising and (numbers[0] == 0 or 1900 <= numbers[0] <= 2100) else 0
-
-
-class Row(NamedTuple):
-    """One row of a delimited text file; quoted cells may make it span several lines.
-
-    Attributes:
-        cells: The row's cells; empty for a blank line.
-        line: Number of the row's first line, from 1.
-        last_line: Number of the row's last line.
-    """
-
-    cells: list[str]
-    line: int
-    last_line: int
-
-    @property
-    def num_filled(self) -> int:
-        """Number of non-empty cells."""
-        return len(self.cells) - self.cells.count("")
-
-    @property
-    def sampled_cells(self) -> list[str]:
-        """The first and last `CELLS_PER_END` cells, from which the layout is inferred."""
-        return self.cells[:CELLS_PER_END] + self.cells[CELLS_PER_END:][-CELLS_PER_END:]
-
-    def __str__(self) -> str:
-        return " ".join(", ".join(self.sampled_cells).splitlines())[:80]
 
 
 def parse_delimited_rows(
@@ -437,7 +390,7 @@ def parse_delimited_rows(
         csv.field_size_limit(limit)
 
 
-def parse_and_strip_rows(lines: list[str], separator: str) -> list[Row]:
+def _parse_and_strip_rows(lines: list[str], separator: str) -> list[Row]:
     """Split lines of delimited text into rows, and strip the whitespace around each cell."""
     return [
         row._replace(cells=[*map(str.strip, row.cells)])
@@ -445,7 +398,7 @@ def parse_and_strip_rows(lines: list[str], separator: str) -> list[Row]:
     ]
 
 
-def find_most_common_cell_count(rows: list[Row]) -> int:
+def _find_most_common_cell_count(rows: list[Row]) -> int:
     """Return the most common number of cells in a row."""
     return Counter(len(row.cells) for row in rows).most_common(1)[0][0]
 
@@ -461,7 +414,7 @@ def find_separator(lines: list[str], accepts_spaces: bool = True) -> str:
     present = [each for each in SEPARATORS if each in text or (each == " " and "\t" in text)]
     present = [each for each in present if accepts_spaces or each != " "]
     rows = {
-        each: parse_and_strip_rows(lines, each) if each in present else [] for each in SEPARATORS
+        each: _parse_and_strip_rows(lines, each) if each in present else [] for each in SEPARATORS
     }
     # A title above the table may have as many words as it has columns.
     rows = {each: sample[10:] if len(sample) > 20 else sample for each, sample in rows.items()}
@@ -499,7 +452,7 @@ def _score_table_likeness(rows: list[Row]) -> tuple[float, float]:
         fraction of cells that are numbers. Both are 0 if rows typically have a single cell.
     """
     filled = [row for row in rows if any(row.cells)]
-    if not filled or (width := find_most_common_cell_count(filled)) == 1:
+    if not filled or (width := _find_most_common_cell_count(filled)) == 1:
         return 0, 0
     cells = [cell for row in filled for cell in row.sampled_cells]
     regular = sum(len(row.cells) == width for row in filled)

@@ -1,8 +1,7 @@
 """Unpack gzip files, workbooks and ARFF files to text, and Parquet files to a data frame.
 
-Convert ARFF, the format of Weka and OpenML, to CSV.
-
-Source: https://waikato.github.io/weka-wiki/formats_and_processing/arff_stable/
+ARFF is the format of Weka and OpenML:
+https://waikato.github.io/weka-wiki/formats_and_processing/arff_stable/
 """
 
 import csv
@@ -97,13 +96,13 @@ def read_table_source(path: Path, sheet: str | None, encoding: str | None) -> So
     """
     reject_unsupported_compression(path)
     if check_size_and_read_magic(path) == EXCEL_MAGIC:
-        content, starts, sheet, note = convert_sheet_to_csv(path, sheet)
+        content, starts, sheet, note = _convert_sheet_to_csv(path, sheet)
         return Source(path, content, note, {"sheet": sheet}, partial(bisect, starts))
     content = read_decompressed_bytes(path)
     _refuse_other_formats(path, content)
     text, encoding = decode_text(path, content, encoding)
     fixed: dict[str, Any] = {"encoding": encoding}
-    if converted := convert_arff_to_csv(path, text):
+    if converted := _convert_arff_to_csv(path, text):
         text, offset = converted
         fixed |= dict(separator=",", header=True, above=0, units=False, below=0, totals=0)
         return Source(path, text.encode(), "ARFF", fixed, lambda line: line + offset)
@@ -129,14 +128,14 @@ def read_parquet(path: Path) -> Any:
     """
     import pandas as pd
 
-    require_reader_package(path, "pyarrow")
+    _require_reader_package(path, "pyarrow")
     with wrap_parse_errors(path, "a .parquet file"):
         frame = pd.read_parquet(path)
     frame.attrs = {}
     return frame.reset_index(drop=isinstance(frame.index, pd.RangeIndex))
 
 
-def convert_arff_to_csv(path: Path, content: str) -> tuple[str, int] | None:
+def _convert_arff_to_csv(path: Path, content: str) -> tuple[str, int] | None:
     """Convert an ARFF file to CSV with a header.
 
     Returns:
@@ -161,7 +160,7 @@ def convert_arff_to_csv(path: Path, content: str) -> tuple[str, int] | None:
     return text.getvalue(), start - 1
 
 
-def require_reader_package(path: Path, package: str) -> None:
+def _require_reader_package(path: Path, package: str) -> None:
     """Raise ModuleNotFoundError with install advice if the package that reads `path` is missing."""
     try:
         import_module(package)
@@ -170,7 +169,7 @@ def require_reader_package(path: Path, package: str) -> None:
         raise ModuleNotFoundError(needs) from error
 
 
-def convert_sheet_to_csv(path: Path, sheet_name: str | None) -> tuple[bytes, list[int], str, str]:
+def _convert_sheet_to_csv(path: Path, sheet_name: str | None) -> tuple[bytes, list[int], str, str]:
     """Convert worksheet `sheet_name` to CSV; None selects the first sheet that looks like a table.
 
     Returns:
@@ -179,11 +178,10 @@ def convert_sheet_to_csv(path: Path, sheet_name: str | None) -> tuple[bytes, lis
     """
     import pandas as pd
 
-    require_reader_package(path, "openpyxl")
+    _require_reader_package(path, "openpyxl")
     with wrap_parse_errors(path, "an .xlsx file", "save it as CSV"):
         sheets = pd.read_excel(path, None, header=None, dtype=object, keep_default_na=False)
-        if _has_merged_cells(path):
-            _fill_merged_cells(path, sheets)
+        _fill_merged_cells(path, sheets)
         filled = {each: sheet for each, sheet in sheets.items() if sheet.size}
         sheet_name = sheet_name or max(
             filled, key=lambda each: _is_table(filled[each]), default=None
@@ -192,36 +190,24 @@ def convert_sheet_to_csv(path: Path, sheet_name: str | None) -> tuple[bytes, lis
             raise FileRefused(
                 f"{path}: holds no table" + f" in a sheet {sheet_name}" * bool(sheet_name)
             )
-        text = (
-            filled[sheet_name]
-            .map(_pad_three_decimal_float)
-            .to_csv(None, index=False, header=False, lineterminator="\n")
-            .encode()
-        )
+        cells = filled[sheet_name].map(_pad_three_decimal_float)
+        text = cells.to_csv(None, index=False, header=False, lineterminator="\n").encode()
     rows = (" ".join(map(str, [*row, ""])).encode() for row in filled[sheet_name].to_numpy())
     starts = [*accumulate((len(row.splitlines()) for row in rows), initial=1)]
     return text, starts, sheet_name, f"sheet {sheet_name} of {len(filled)}" * (len(filled) > 1)
 
 
-def _pad_three_decimal_float(cell: Any) -> Any:
-    """Rewrite a float with exactly three decimals, such as 1.234, as the string "1.2340".
+def _is_table(sheet: Any) -> bool:
+    """Return whether a worksheet looks like a table: two or more rows have several filled cells."""
+    cells = (sheet.notna() & (sheet != "")).sum(axis=1)
+    return (cells > 1).sum() > 1
 
-    The CSV parser could otherwise take the point for a thousands separator. Other cells are
-    returned unchanged.
-    """
+
+def _pad_three_decimal_float(cell: Any) -> Any:
+    """Rewrite 1.234 as "1.2340", so that the parser cannot take its point to group thousands."""
     if isinstance(cell, float) and re.fullmatch(r"-?\d+\.\d{3}", str(cell)):
         return f"{cell}0"
     return cell
-
-
-def _has_merged_cells(path: Path) -> bool:
-    """Return whether any worksheet of an .xlsx file has merged cells.
-
-    The raw XML is searched, because openpyxl's fast read-only mode does not report them.
-    """
-    with ZipFile(path) as book:
-        parts = (name for name in book.namelist() if "worksheets/" in name)
-        return any(b"mergeCell " in book.read(part) for part in parts)
 
 
 def _fill_merged_cells(path: Path, sheets: dict[str, Any]) -> None:
@@ -232,6 +218,12 @@ def _fill_merged_cells(path: Path, sheets: dict[str, Any]) -> None:
     """
     from openpyxl import load_workbook
 
+    # The raw XML is searched, because openpyxl's fast read-only mode does not report merged cells.
+    with ZipFile(path) as book:
+        parts = (name for name in book.namelist() if "worksheets/" in name)
+        if not any(b"mergeCell " in book.read(part) for part in parts):
+            return
+
     for sheet in load_workbook(path).worksheets:
         values = sheets[sheet.title]
         for merged in sheet.merged_cells.ranges:
@@ -239,9 +231,3 @@ def _fill_merged_cells(path: Path, sheets: dict[str, Any]) -> None:
             row = merged.min_row - 1
             if row < len(values) and column < values.shape[1]:
                 values.iloc[row : merged.max_row, column] = values.iloc[row, column]
-
-
-def _is_table(sheet: Any) -> bool:
-    """Return whether a worksheet looks like a table: two or more rows have several filled cells."""
-    cells = (sheet.notna() & (sheet != "")).sum(axis=1)
-    return (cells > 1).sum() > 1

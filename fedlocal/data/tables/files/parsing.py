@@ -3,7 +3,7 @@
 import csv
 import io
 import warnings
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -80,36 +80,25 @@ def parse_table_body(
     except pd.errors.DtypeWarning:
         # The type of a column differs between the parts of the file.
         frame = _read_csv(source, layout, texts, low_memory=False, **options)
-    large = (
-        places[_compute_max_abs(values) >= MAX_EXACT_INTEGER]
-        for places, values in iterate_float_blocks(frame)
-    )
-    if rounded := [
-        place for places in large for place in places if _may_have_lost_integer_digits(frame[place])
-    ]:
+    # pandas turns integers into float64 if cells are missing or the file is parsed in chunks. This
+    # rounds values beyond 2**53, such as long identifiers.
+    rounded = []
+    for places, values in iterate_float_blocks(frame):
+        max_abs = np.fmax(np.fmax.reduce(values), -np.fmin.reduce(values))
+        for place in places[max_abs >= MAX_EXACT_INTEGER]:
+            column = frame[place]
+            is_long = column.abs().between(MAX_EXACT_INTEGER, float("inf"), "left").any()
+            if is_long and (column.hasnans or (column % 1 == 0).all()):
+                rounded.append(place)
+    if rounded:
         frame = _read_csv(source, layout, [*texts, *rounded], low_memory=False, **options)
     for place in verbatim_positions if is_wide else ():
         frame[place] = frame[place].str[1:].mask(frame[place] == "'")
     cells = (column for _, column in frame.select_dtypes(exclude=["number", "bool"]).items())
     has_quotes = source.content.find(b'"', layout.body_offset) >= 0
     if has_quotes and any(each.astype(str).str.contains("\n", regex=False).any() for each in cells):
-        check_quotes(source, layout)
+        _check_quotes(source, layout)
     return frame
-
-
-def _compute_max_abs(values: Any) -> Any:
-    """Return the largest absolute value of each column, ignoring NaN."""
-    return np.fmax(np.fmax.reduce(values), -np.fmin.reduce(values))
-
-
-def _may_have_lost_integer_digits(column: Any) -> bool:
-    """Return whether a float column may hold integers that lost digits when they were parsed.
-
-    pandas turns integers into float64 if cells are missing or the file is parsed in chunks. This
-    rounds values beyond 2**53, such as long identifiers.
-    """
-    long = column.abs().between(MAX_EXACT_INTEGER, float("inf"), "left").any()
-    return long and (column.hasnans or (column % 1 == 0).all())
 
 
 def _read_csv(source: Source, layout: TextLayout, texts: Collection[int], **options: Any) -> Any:
@@ -126,7 +115,7 @@ def _read_csv(source: Source, layout: TextLayout, texts: Collection[int], **opti
             warnings.simplefilter("error", pd.errors.ParserWarning)
             warnings.simplefilter("error", pd.errors.DtypeWarning)
             frame = pd.read_csv(
-                open_table_body(source, layout),
+                _open_table_body(source, layout),
                 sep=r"\s+" if layout.separator == " " else layout.separator,
                 decimal=layout.decimal or (_NO_DECIMAL_SIGN if layout.separator == ";" else "."),
                 header=None,
@@ -138,14 +127,14 @@ def _read_csv(source: Source, layout: TextLayout, texts: Collection[int], **opti
     except (pd.errors.ParserError, pd.errors.ParserWarning) as error:
         reason = " ".join(str(error).split())
         if "inside string" in reason:
-            check_quotes(source, layout)
+            _check_quotes(source, layout)
         check_row_widths(source, layout, layout.typical_width)
         raise FileRefused(f"{source.path}: {reason}; is a quote missing?") from None
     # A copy holds all columns of a type in one array, so that no later step takes them one by one.
     return frame.copy() if layout.width > WIDE_TABLE_COLUMNS else frame
 
 
-def open_table_body(source: Source, layout: TextLayout) -> BinaryIO:
+def _open_table_body(source: Source, layout: TextLayout) -> BinaryIO:
     """Return a stream of a table's text that starts at the first data row, below any header."""
     file = io.BytesIO(source.content)
     file.seek(layout.body_offset)
@@ -153,7 +142,7 @@ def open_table_body(source: Source, layout: TextLayout) -> BinaryIO:
 
 
 def _parse_body_rows(source: Source, layout: TextLayout, strict: bool = False) -> Iterator[Row]:
-    lines = map(bytes.decode, open_table_body(source, layout))
+    lines = map(bytes.decode, _open_table_body(source, layout))
     return parse_delimited_rows(lines, layout.separator, strict)
 
 
@@ -173,15 +162,13 @@ def passes_fast_row_width_check(source: Source, layout: TextLayout, num_columns:
     The expected number is `num_columns`, or the layout's typical width if that is larger. False is
     inconclusive: it is also returned for whitespace-separated files.
     """
-    import numpy as np
-
     if layout.separator == " ":
         return False
     expected = max(num_columns, layout.typical_width) - 1
     pending = 0
     quoted = False
     last_byte = ord("\n")
-    for block in iter(partial(open_table_body(source, layout).read, 1 << 20), b""):
+    for block in iter(partial(_open_table_body(source, layout).read, 1 << 20), b""):
         byte_values = np.frombuffer(block, np.uint8)
         outside = True
         if quoted or b'"' in block:
@@ -242,7 +229,7 @@ def check_not_truncated(source: Source, layout: TextLayout, last_column: Any) ->
         raise FileRefused(f"{source.path}, line {line}: {cause}; {_TRUNCATION_ADVICE}end the line")
 
 
-def check_quotes(source: Source, layout: TextLayout) -> None:
+def _check_quotes(source: Source, layout: TextLayout) -> None:
     """Raise FileRefused if a table has an unmatched quote, which would merge lines into a cell."""
     last = 0
     try:
@@ -265,18 +252,6 @@ def drop_empty_rows(frame: Any) -> Any:
     return frame[~empty] if empty.any() else frame
 
 
-def _drop_repeated_headers(frame: Any, names: Mapping[int, str]) -> Any:
-    """Drop the rows that repeat the table's header, as happens when files are concatenated.
-
-    `names` maps each column position to its name in the header.
-    """
-    rows = frame.index if names and all(kind.kind == "O" for kind in frame.dtypes[[*names]]) else []
-    for place, name in names.items():
-        if len(rows):
-            rows = rows[frame.loc[rows, place].astype(str).str.strip(BLANKS) == name.strip(BLANKS)]
-    return frame.drop(index=rows) if len(rows) else frame
-
-
 def drop_non_data_rows(
     path: Path, frame: Any, names: dict[int, str], options: ReadOptions
 ) -> tuple[Any, ReadOptions, list[str]]:
@@ -294,7 +269,14 @@ def drop_non_data_rows(
         The remaining rows, a dict with the counts "below" and "totals" that were used, and log
         notes on the dropped rows.
     """
-    body = _drop_repeated_headers(frame, names)
+    # Concatenated files repeat the header.
+    may_repeat = names and all(kind.kind == "O" for kind in frame.dtypes[[*names]])
+    headers = frame.index if may_repeat else []
+    for place, name in names.items():
+        if len(headers):
+            texts = frame.loc[headers, place].astype(str).str.strip(BLANKS)
+            headers = headers[texts == name.strip(BLANKS)]
+    body = frame.drop(index=headers) if len(headers) else frame
     rows = drop_empty_rows(body)
     decimal = options["decimal"] or "."
     trailing = {"below": list[str](), "totals": list[str]()}
@@ -334,11 +316,7 @@ def _is_last_row_totals(frame: Any, decimal: str, path: Path, kept: Collection[i
     Such a row has a word such as "Total" that no other row has. That word is in an otherwise
     numeric column, or the row lacks a value that all others have, or it has their sum or mean.
 
-    Args:
-        frame: The rows.
-        decimal: The decimal separator.
-        path: The file, for the message.
-        kept: Positions of the columns in which such words are values.
+    In the columns at the positions `kept`, such words are values.
 
     Raises:
         FileRefused: The row has such a word, and none of the other signs.

@@ -26,6 +26,29 @@ _DOCTOR_HINT = "`fedlocal-deploy doctor` prints"
 _KEY = "schema"
 
 
+@dataclass(frozen=True)
+class Schema:
+    """A machine's classes, columns and input scaling, sent to check that all machines agree.
+
+    These facts leave the site, so none may be a statistic of its data.
+
+    Attributes:
+        classes: Label index of each class name.
+        is_short: True if the label indices are 0..k-1 with k below the run's number of classes.
+        input_columns: Hash of the names and the order of the input columns.
+        target_columns: The same hash of the target columns, if there are several.
+        is_function: True if the site loads its data with a Python function of its own.
+        is_standardized: True if fedlocal scales the inputs with ImageNet's mean and std.
+    """
+
+    classes: Mapping[str, int] = field(default_factory=dict)
+    is_short: bool = False
+    input_columns: str = ""
+    target_columns: str = ""
+    is_function: bool = False
+    is_standardized: bool = False
+
+
 def build_data_format_json(
     preparation: Preparation | None, num_test_examples: int | None = None, **facts: object
 ) -> str:
@@ -112,18 +135,9 @@ class _MachineDataFormat(NamedTuple):
     schema: Schema
     has_schema: bool
 
-    @property
-    def numbering(self) -> ClassNumbering:
-        """The machine's mapping from class names to label indices."""
-        return ClassNumbering(self.name, self.schema.classes)
-
 
 def _parse_machine_data_format(machine_name: str, format_json: str) -> _MachineDataFormat:
-    """Parse the JSON summary of columns, classes and preprocessing sent by `machine_name`.
-
-    If the summary lacks a schema, which holds the class indices and hashes of the column names, one
-    is derived from the listed classes and columns.
-    """
+    """Parse a machine's JSON summary; a missing schema is derived from its classes and columns."""
     facts = parse_data_format_json(format_json)
     stated = read_schema(format_json)
     schema = stated or Schema(
@@ -138,9 +152,7 @@ def check_data_formats_match(format_json_by_machine: Mapping[str, str]) -> None:
 
     Units, preprocessing statistics, class indices and the order of columns are compared.
 
-    Args:
-        format_json_by_machine: Maps each machine's name to its JSON summary of columns, classes and
-            preprocessing. The joining machine comes last.
+    The joining machine's JSON summary comes last in `format_json_by_machine`.
 
     Raises:
         ValueError: Two machines disagree. The one-line message names them and the remedy.
@@ -151,33 +163,29 @@ def check_data_formats_match(format_json_by_machine: Mapping[str, str]) -> None:
         resolve_unit(
             name, {machine: column_units.get(name, "") for machine, column_units in units.items()}
         )
-    for check in (_check_same_preprocessing, _check_same_class_indices, _check_same_columns):
-        for earlier in machines[:-1]:
-            check(earlier, machines[-1])
-
-
-def _check_same_preprocessing(one: _MachineDataFormat, other: _MachineDataFormat) -> None:
-    """Raise ValueError if two machines preprocess their tables with different statistics."""
-    if _are_nonempty_and_different(one.facts.get("scaling"), other.facts.get("scaling")):
-        raise ValueError(
-            f"{one.name} and {other.name} preprocess their tables with different statistics; each"
-            " needs the same columns.json"
-        )
-
-
-def _check_same_class_indices(one: _MachineDataFormat, other: _MachineDataFormat) -> None:
-    """Raise ValueError if two machines assign conflicting label indices to their classes."""
-    if one.schema.is_function or other.schema.is_function:
-        advice = (
-            "let each site's function label its examples with the same numbers as the other"
-            " machines, and state them in class_to_idx (docs/deploy/site-data.md)"
-        )
-    else:
-        advice = (
-            "list all classes in classes.txt, next to a file or inside a folder of images, the same"
-            " on every machine"
-        )
-    check_class_numberings([one.numbering, other.numbering], advice)
+    for one in machines[:-1]:
+        other = machines[-1]
+        if _are_nonempty_and_different(one.facts.get("scaling"), other.facts.get("scaling")):
+            raise ValueError(
+                f"{one.name} and {other.name} preprocess their tables with different statistics;"
+                " each needs the same columns.json"
+            )
+    for one in machines[:-1]:
+        pair = one, machines[-1]
+        if any(each.schema.is_function for each in pair):
+            advice = (
+                "let each site's function label its examples with the same numbers as the other"
+                " machines, and state them in class_to_idx (docs/deploy/site-data.md)"
+            )
+        else:
+            advice = (
+                "list all classes in classes.txt, next to a file or inside a folder of images, the"
+                " same on every machine"
+            )
+        numberings = [ClassNumbering(each.name, each.schema.classes) for each in pair]
+        check_class_numberings(numberings, advice)
+    for one in machines[:-1]:
+        _check_same_columns(one, machines[-1])
 
 
 def _check_same_columns(one: _MachineDataFormat, other: _MachineDataFormat) -> None:
@@ -189,7 +197,11 @@ def _check_same_columns(one: _MachineDataFormat, other: _MachineDataFormat) -> N
     for kind, (first, second) in digests.items():
         if not _are_nonempty_and_different(first, second):
             continue
-        names = _format_column_lists(one, other)
+        # A machine need not disclose its column names.
+        lists = [format_name_list(each.facts.get("columns", ())) for each in (one, other)]
+        names = ""
+        if all(lists):
+            names = f"{one.name} has the columns {lists[0]}, and {other.name} has {lists[1]}"
         if not differ_only_in_column_order(first, second):
             difference = names or (
                 f"{one.name} and {other.name} have different names for their {kind} columns, which"
@@ -204,12 +216,6 @@ def _check_same_columns(one: _MachineDataFormat, other: _MachineDataFormat) -> N
                 f" each site's function select them in one order, as in table[COLUMNS]."
                 f" {_DOCTOR_HINT} a site's columns"
             )
-
-
-def _format_column_lists(one: _MachineDataFormat, other: _MachineDataFormat) -> str:
-    """List two machines' column names for a message; "" unless both have disclosed the names."""
-    first, second = (format_name_list(each.facts.get("columns", ())) for each in (one, other))
-    return first and second and f"{one.name} has the columns {first}, and {other.name} has {second}"
 
 
 def _are_nonempty_and_different(one: object, other: object) -> bool:
@@ -229,25 +235,13 @@ def warn_of_data_format_differences(format_json_by_machine: Mapping[str, str]) -
         if text
     ]
     described = [one for one in machines if one.has_schema]
-    _warn_of_partial_class_lists(described)
-    _warn_of_mixed_image_scaling(described)
 
-
-def _warn_of_partial_class_lists(machines: Sequence[_MachineDataFormat]) -> None:
-    """Warn about machines whose label indices may be wrong because they lack some classes.
-
-    A machine that numbers only its local classes 0, 1, ... may give an index another meaning than
-    the rest do. There is no warning if all machines use the same numbering, or if machines without
-    this problem also list all of its classes.
-    """
-    for one in (one for one in machines if one.schema.is_short):
-        confirmed = {
-            fold_name(name)
-            for other in machines
-            if not other.schema.is_short
-            for name in other.schema.classes
-        }
-        is_shared = all(other.schema.classes == one.schema.classes for other in machines)
+    # A machine that numbers only its local classes 0, 1, ... may give an index another meaning than
+    # the rest do, unless all use one numbering, or machines with all classes list its classes too.
+    complete = [one for one in described if not one.schema.is_short]
+    for one in (one for one in described if one.schema.is_short):
+        confirmed = {fold_name(name) for other in complete for name in other.schema.classes}
+        is_shared = all(other.schema.classes == one.schema.classes for other in described)
         if not is_shared and not confirmed.issuperset(map(fold_name, one.schema.classes)):
             log.warning(
                 "%s numbers only the classes %s, from 0 on, and no other machine confirms these"
@@ -256,11 +250,8 @@ def _warn_of_partial_class_lists(machines: Sequence[_MachineDataFormat]) -> None
                 format_name_list(one.schema.classes),
             )
 
-
-def _warn_of_mixed_image_scaling(machines: Sequence[_MachineDataFormat]) -> None:
-    """Warn if only some machines standardize their images with ImageNet's mean and std."""
-    standardized = [one.name for one in machines if one.schema.is_standardized]
-    others = [one.name for one in machines if not one.schema.is_standardized]
+    standardized = [one.name for one in described if one.schema.is_standardized]
+    others = [one.name for one in described if not one.schema.is_standardized]
     if standardized and others:
         log.warning(
             "fedlocal scales the images of %s with ImageNet's mean and std, but not the inputs of"
@@ -270,29 +261,6 @@ def _warn_of_mixed_image_scaling(machines: Sequence[_MachineDataFormat]) -> None
             format_name_list(others),
             _DOCTOR_HINT,
         )
-
-
-@dataclass(frozen=True)
-class Schema:
-    """A machine's classes, columns and input scaling, sent to check that all machines agree.
-
-    These facts leave the site, so none may be a statistic of its data.
-
-    Attributes:
-        classes: Label index of each class name.
-        is_short: True if the label indices are 0..k-1 with k below the run's number of classes.
-        input_columns: Hash of the names and the order of the input columns.
-        target_columns: The same hash of the target columns, if there are several.
-        is_function: True if the site loads its data with a Python function of its own.
-        is_standardized: True if fedlocal scales the inputs with ImageNet's mean and std.
-    """
-
-    classes: Mapping[str, int] = field(default_factory=dict)
-    is_short: bool = False
-    input_columns: str = ""
-    target_columns: str = ""
-    is_function: bool = False
-    is_standardized: bool = False
 
 
 def digest_column_names(names: Sequence[str]) -> str:
@@ -312,19 +280,12 @@ def digest_column_names(names: Sequence[str]) -> str:
 
 
 def differ_only_in_column_order(digest: str, other_digest: str) -> bool:
-    """Return whether two column digests stand for the same column names in different orders.
-
-    Each digest is "SET:ORDER": a hash of the sorted names, and a hash of the names in table order.
-    """
+    """Return whether two results of `digest_column_names` have one set of names in two orders."""
     return digest != other_digest and digest.partition(":")[0] == other_digest.partition(":")[0]
 
 
 def add_schema_to_summary(summary_json: str, schema: Schema | None) -> str:
-    """Add a machine's classes and columns to the JSON summary of its data, and return the JSON.
-
-    `summary_json` is that summary, which the machine sends in its handshake. It is returned
-    unchanged if `schema` is None.
-    """
+    """Add a machine's classes and columns, if any, to the JSON data summary of its handshake."""
     if schema is None:
         return summary_json
     return json.dumps(json.loads(summary_json or "{}") | {_KEY: asdict(schema)})

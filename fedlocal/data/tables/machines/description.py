@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import Column, column_to_floats, column_to_strings
 from fedlocal.data.tables.files.frames import read_table_file
@@ -141,10 +140,7 @@ def describe_table_with_overview(
 
 
 def _explain_identification_risk(column: Column) -> str:
-    """Return why a text column could identify persons; "" if its values may be shared.
-
-    The reasons are unique or very many distinct values, or a column name such as "patient".
-    """
+    """Return why a text column could identify persons; "" if its values may be shared."""
     import pandas as pd
 
     if pd.api.types.is_numeric_dtype(column):
@@ -155,9 +151,8 @@ def _explain_identification_risk(column: Column) -> str:
         return "has a different text in each row"
     if num_distinct > MAX_CATEGORIES:
         return f"{num_distinct} different texts"
-    return (
-        "may identify persons" if PERSON_COLUMN_NAME.fullmatch(name) or may_name_rows(name) else ""
-    )
+    is_personal = PERSON_COLUMN_NAME.fullmatch(name) or may_name_rows(name)
+    return "may identify persons" if is_personal else ""
 
 
 def _compute_shareable_column_stats(
@@ -169,15 +164,16 @@ def _compute_shareable_column_stats(
     described. The result then looks like that of a constant column, and so does not reveal
     whether anybody differs.
 
-    Args:
-        column: The column's cells.
-        person_ids: The person, or group, of each row.
-        min_persons: Minimum number of persons behind any reported value.
-        is_class_target: Whether the column is a classification target.
+    `person_ids` has the person, or group, of each row.
     """
+    import pandas as pd
+
     known = column.dropna()
     holders = person_ids[column.notna()]
-    is_common = _find_most_common_value_mask(known, holders)
+    # A person counts for a value only if all of that person's rows have it.
+    codes = known.factorize()[0]
+    ends = pd.Series(codes).groupby(holders.to_numpy()).agg(["min", "max"]).to_numpy()
+    is_common = codes == np.bincount(ends[ends[:, 0] == ends[:, 1], 0], minlength=1).argmax()
     if min_persons <= 1 or holders[~is_common].nunique() >= min_persons:
         return _compute_statistics(column, person_ids, min_persons, is_class_target)
     if not is_class_target and holders[is_common].nunique() < min_persons:
@@ -195,29 +191,10 @@ def _compute_shareable_column_stats(
     return description | {WITHHELD: True}
 
 
-def _find_most_common_value_mask(values: Column, person_ids: Column) -> NDArray[np.bool_]:
-    """Return a mask of the rows that have the most common value, counted by persons.
-
-    A person counts for a value only if all of that person's rows have it.
-    """
-    import pandas as pd
-
-    codes = values.factorize()[0]
-    ends = pd.Series(codes).groupby(person_ids.to_numpy()).agg(["min", "max"]).to_numpy()
-    return codes == np.bincount(ends[ends[:, 0] == ends[:, 1], 0], minlength=1).argmax()
-
-
 def _compute_statistics(
     column: Column, person_ids: Column, min_persons: int, is_class_target: bool
 ) -> dict[str, Any]:
-    """Return a column's numeric statistics, or the categories that enough persons share.
-
-    Args:
-        column: The column's cells.
-        person_ids: The person, or group, of each row.
-        min_persons: Number of persons who must have a category for it to be listed.
-        is_class_target: Whether the column holds class labels, so that numbers are categories too.
-    """
+    """Return a column's numeric statistics, or the categories that `min_persons` persons share."""
     from pandas.api.types import is_bool_dtype, is_integer_dtype, is_numeric_dtype
 
     known = column.dropna()

@@ -95,19 +95,18 @@ def build_shared_preprocessing(
                 f" rename one, or leave it out with --drop {name!r}"
             )
     notation = _merge_missing_codes_and_units(descriptions, columns)
-    for line in list_table_mismatch_warnings(columns):
-        log.warning("%s", line)
+    _warn_of_table_mismatches(columns)
     if positive is None:
         positive = _require_consistent_setting("positive", (each["positive"] for each in tables))
-    target = _build_target_from_statistics(target_name, columns.pop(target_name)).with_positive(
-        positive
-    )
+    target = _build_target_from_statistics(target_name, columns.pop(target_name))
+    target = target.with_positive(positive)
     rows = sum(each["rows"] for each in tables)
     fitted = {
         name: _derive_column_preprocessing(name, parts, rows) for name, parts in columns.items()
     }
     inputs, left_out = separate_unusable_columns(fitted, target_name, left_out)
     add_indicators = indicators or any(each["indicators"] for each in tables)
+    incomplete = [each.name for each in inputs if isinstance(each, Number) and each.missing]
     return Preparation(
         target,
         inputs,
@@ -115,11 +114,7 @@ def build_shared_preprocessing(
         ", ".join(dict.fromkeys(each["source"] for each in tables)),
         list_fitted_statistic_names(target, inputs),
         notation,
-        tuple(
-            each.name
-            for each in inputs
-            if add_indicators and isinstance(each, Number) and each.missing
-        ),
+        tuple(incomplete) if add_indicators else (),
         _require_consistent_setting("group", (each["group"] for each in tables)),
     )
 
@@ -162,11 +157,7 @@ def _group_by_column(stats_by_file: Descriptions) -> tuple[str, dict[str, dict[s
 
 
 def _require_consistent_setting(setting: str, machine_values: Iterable[Any]) -> Any:
-    """Return the one value that the machines give for a setting; None if none of them sets it.
-
-    Raises:
-        ValueError: Two values differ in more than letter case.
-    """
+    """Return the one value, ignoring case, that the machines give for a setting; None if unset."""
     values = {str(value).casefold(): value for value in machine_values if value is not None}
     if len(values) > 1:
         raise ValueError(
@@ -179,15 +170,7 @@ def _require_consistent_setting(setting: str, machine_values: Iterable[Any]) -> 
 def _merge_missing_codes_and_units(
     stats_by_file: Descriptions, stats_by_column: Mapping[str, Descriptions]
 ) -> Notation:
-    """Merge the missing-value codes, unit conversions and column units of all machines.
-
-    Args:
-        stats_by_file: Each machine's summary statistics of its table, by file name.
-        stats_by_column: The statistics of the used columns, by column name and then by file name.
-
-    Raises:
-        ValueError: The machines disagree on a column's unit.
-    """
+    """Merge the machines' missing-value codes, conversions and units; refuse conflicting units."""
     notations = {
         file: Notation.from_settings(**each["notation"]) for file, each in stats_by_file.items()
     }
@@ -215,11 +198,7 @@ def _merge_missing_codes_and_units(
 def _resolve_column_kind(name: str, stats: Descriptions) -> str:
     """Return the type that all machines report for a column: "numbers", "texts" or "classes".
 
-    `stats` holds each machine's summary statistics of the column `name`. Machines with too few
-    values to report a type are ignored; the result is "" if none remains.
-
-    Raises:
-        ValueError: The machines report different types.
+    Machines with too few values to report a type are ignored; the result is "" if none remains.
     """
     kinds = {part["kind"]: file for file, part in stats.items() if part["kind"] != TOO_FEW_VALUES}
     if len(kinds) > 1:
@@ -232,14 +211,7 @@ def _resolve_column_kind(name: str, stats: Descriptions) -> str:
 
 
 def _build_target_from_statistics(name: str, stats: Descriptions) -> Target:
-    """Merge the machines' statistics of the target column into one `Target`.
-
-    The result has the union of their classes, or for regression the pooled mean and standard
-    deviation. `stats` holds each machine's statistics of the column `name`.
-
-    Raises:
-        ValueError: The machines' types or classes conflict, or they disclose too little.
-    """
+    """Return the target with the union of the machines' classes, or their pooled mean and std."""
     if (kind := _resolve_column_kind(name, stats)) not in (CLASSES, TEXTS):
         mean, std, _ = _pool_statistics(stats) if kind else (0.0, 0.0, 0.0)
         if not std and any(map(has_withheld_statistics, stats.values())):
@@ -249,7 +221,7 @@ def _build_target_from_statistics(name: str, stats: Descriptions) -> Target:
                 " with dataset.preparation"
             )
         return Target(name, None, mean, std or 1.0)
-    classes = collect_categories(stats)
+    classes = _collect_categories(stats)
     if len(classes) < 2:
         raise ValueError(
             f"the target {name} needs two classes, and the descriptions name"
@@ -271,20 +243,11 @@ def _build_target_from_statistics(name: str, stats: Descriptions) -> Target:
 
 
 def _derive_column_preprocessing(name: str, stats: Descriptions, num_rows: int) -> RuleOrReason:
-    """Derive the preprocessing of one input column from all machines' statistics.
-
-    Args:
-        name: Name of the column.
-        stats: Each machine's summary statistics of the column, by file name.
-        num_rows: Total number of rows on all machines.
-
-    Returns:
-        The column's one-hot encoding or scaling; or a string that says why it is excluded.
-    """
+    """Derive an input column's rule, or the reason to exclude it; `num_rows` is the total."""
     kind = _resolve_column_kind(name, stats)
     missing = num_rows - sum(part["known"] for part in stats.values())
     if kind == TEXTS:
-        texts = sorted(collect_categories(stats))
+        texts = sorted(_collect_categories(stats))
         check_distinct_names(texts, f"the column {name}")
         num_unlisted = sum(part.get("unnamed", 0) for part in stats.values())
         if not 0 < len(texts) <= MAX_CATEGORIES:
@@ -324,28 +287,18 @@ def _pool_statistics(stats: Descriptions) -> tuple[float, float, float]:
     return float(mean), float(np.sqrt(variance)), float(np.average(medians, weights=rows))
 
 
-def collect_categories(stats_by_file: Descriptions) -> set[str]:
-    """Return the union of the categories that the machines report for one column.
-
-    `stats_by_file` maps each machine's file name to its summary statistics of that column.
-    """
+def _collect_categories(stats_by_file: Descriptions) -> set[str]:
+    """Return the union of the categories that the machines report for one column."""
     return {text for column in stats_by_file.values() for text in column.get("values", ())}
 
 
-def list_table_mismatch_warnings(stats_by_column: Mapping[str, Descriptions]) -> list[str]:
-    """Return warnings about how the tables of a deployment's machines differ.
-
-    The warnings cover classes too rare to be reported, numeric ranges that do not overlap, and
-    statistics withheld for privacy.
-
-    Args:
-        stats_by_column: Summary statistics, by column name and then by the machine's file name.
-    """
+def _warn_of_table_mismatches(stats_by_column: Mapping[str, Descriptions]) -> None:
+    """Warn of classes too rare to be listed, disjoint ranges, and withheld statistics."""
     ranges = {
         name: describe_range_gap({file: part.get("usual") for file, part in parts.items()})
         for name, parts in stats_by_column.items()
     }
-    rare = [
+    lines = [
         f"{file} has a class with too few rows to be listed, and its machine rejects that class"
         " unless another description lists it; describe that table with --least 1, or take these"
         " rows out"
@@ -353,39 +306,24 @@ def list_table_mismatch_warnings(stats_by_column: Mapping[str, Descriptions]) ->
         for file, part in parts.items()
         if part["kind"] == CLASSES and part["unnamed"]
     ]
-    return [
-        *rare,
-        *format_range_warnings(ranges),
-        *_describe_withheld_statistics(stats_by_column),
-    ]
-
-
-def _describe_withheld_statistics(stats_by_column: Mapping[str, Descriptions]) -> list[str]:
-    """Return one warning that names the columns whose statistics are withheld; [] for none.
-
-    A machine withholds statistics that could expose a few persons. `stats_by_column` holds the
-    reported statistics by column name and then by the machine's file name.
-    """
-    named = [
+    lines += format_range_warnings(ranges)
+    withheld = [
         f"{name} ({', '.join(files)})"
         for name, parts in stats_by_column.items()
         if (files := [file for file, part in parts.items() if has_withheld_statistics(part)])
     ]
-    line = (
-        f"statistics are withheld for {format_name_list(named)}: scaling, categories and classes"
-        " ignore any rare values there, and a column without other values is left out; a smaller"
-        " --least at these machines reveals them"
-    )
-    return [line] if named else []
+    if withheld:
+        lines.append(
+            f"statistics are withheld for {format_name_list(withheld)}: scaling, categories and"
+            " classes ignore any rare values there, and a column without other values is left out;"
+            " a smaller --least at these machines reveals them"
+        )
+    for line in lines:
+        log.warning("%s", line)
 
 
 def build_joint_overview(stats_by_file: Descriptions, preprocessing: Preparation) -> Overview:
-    """Tabulate the counts of rows, classes and missing values, per machine and in total.
-
-    Args:
-        stats_by_file: Each machine's summary statistics of its table, by file name.
-        preprocessing: The shared preprocessing, which names the target and the input columns.
-    """
+    """Tabulate the counts of rows, classes and missing values, per machine and in total."""
     tables = [*stats_by_file.values()]
     target = preprocessing.target
     rows = np.array([each["rows"] for each in tables])
