@@ -36,11 +36,11 @@ def read_per_example_attribute(
 ) -> NDArray[Any]:
     """Read a per-example attribute of datasets, such as `client_ids`, as integers or strings [n].
 
-    Args:
-        datasets: The user's datasets, keyed by display name. Their values are concatenated.
-        joined_inputs: The concatenated inputs of these datasets. If they are streamed through a
-            `DataLoader`, only the examples that its sampler selects get a value.
-        attribute_name: The name of the attribute.
+    Integers that are too large for int64 turn the whole array into strings.
+
+    The values of the `datasets`, which are keyed by display name, are concatenated. If their
+    `joined_inputs` are streamed through a `DataLoader`, only the examples that its sampler selects
+    get a value.
 
     Raises:
         ValueError: A set does not have one integer or string for each example.
@@ -51,9 +51,20 @@ def read_per_example_attribute(
     for at, one in enumerate(opened):
         if one.options and one.items is not one.options.loader.dataset:
             parts[at] = parts[at][one.items.indices]
-    return _to_integers_or_strings(
-        np.concatenate(parts), f"{next(iter(datasets))}: {attribute_name}"
-    )
+    values = np.concatenate(parts)
+    are_texts = isinstance(values[0], str)
+    for row, value in enumerate(values):
+        is_whole = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
+        if not (isinstance(value, str) and value.strip() if are_texts else is_whole):
+            raise ValueError(
+                f"{next(iter(datasets))}: {attribute_name} must be all integers or all non-empty"
+                f" strings, but example {row} has {value!r:.40}"
+            )
+    try:
+        return values.astype(str if are_texts else np.int64)
+    except OverflowError:
+        # Hashes may exceed int64.
+        return values.astype(str)
 
 
 class _PerExampleAttributeReader:
@@ -89,7 +100,14 @@ class _PerExampleAttributeReader:
                     f"{type(dataset).__name__} has {self._key} only through __getattr__; they are"
                     " wrong if it reorders its examples, so give it that attribute itself",
                 )
-            return _to_object_array(listed, f"{name}: {self._key}")
+            values = _to_python(listed)
+            is_unsuited = isinstance(values, str | bytes | Mapping | Set | Iterator)
+            if is_unsuited or not np.iterable(values):
+                raise ValueError(
+                    f"{name}: {self._key} has the type {type(values).__name__}; give a list,"
+                    " an array or a tensor with one value per example"
+                )
+            return np.fromiter(map(_to_python, values), object)
         parts = [self.read(part, name) for part in _list_wrapped_datasets(dataset)]
         if not parts:
             raise ValueError(
@@ -114,7 +132,6 @@ def _get_unforwarded_attribute(dataset: Any, attribute_name: str) -> Any:
     A `Subset`, `ConcatDataset` or `DataLoader` must define the attribute itself: per-example values
     that its `__getattr__` forwards from the wrapped dataset would be in the wrong order.
     """
-    # A wrapper's `__getattr__` would give the values of the wrapped set, in that set's order.
     if _list_wrapped_datasets(dataset) and getattr_static(dataset, attribute_name, None) is None:
         return None
     # A `__getattr__` that looks names up in a dict raises KeyError.
@@ -122,44 +139,6 @@ def _get_unforwarded_attribute(dataset: Any, attribute_name: str) -> Any:
         return getattr(dataset, attribute_name)
 
 
-def _to_object_array(attribute: Any, display_name: str) -> NDArray[np.object_]:
-    """Convert a list, array or tensor with one value per example to an array of Python objects.
-
-    Raises:
-        ValueError: `attribute` is not an ordered collection; `display_name` starts the message.
-    """
-    values = _to_python(attribute)
-    if isinstance(values, str | bytes | Mapping | Set | Iterator) or not np.iterable(values):
-        raise ValueError(
-            f"{display_name} has the type {type(values).__name__}; give a list,"
-            " an array or a tensor with one value per example"
-        )
-    return np.fromiter(map(_to_python, values), object)
-
-
 def _to_python(value: Any) -> Any:
     """Convert an array or a tensor to a Python list or scalar; return other values unchanged."""
     return value.tolist() if hasattr(value, "tolist") else value
-
-
-def _to_integers_or_strings(values: NDArray[np.object_], display_name: str) -> NDArray[Any]:
-    """Convert per-example ids or labels from Python objects to an int64 array or a string array.
-
-    Integers that are too large for int64 turn the whole array into strings.
-
-    Raises:
-        ValueError: The values are neither all whole numbers nor all non-empty strings.
-    """
-    are_texts = isinstance(values[0], str)
-    for row, value in enumerate(values):
-        is_whole = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
-        if not (isinstance(value, str) and value.strip() if are_texts else is_whole):
-            raise ValueError(
-                f"{display_name} must be all integers or all non-empty strings, but example"
-                f" {row} has {value!r:.40}"
-            )
-    try:
-        return values.astype(str if are_texts else np.int64)
-    except OverflowError:
-        # Hashes may exceed int64.
-        return values.astype(str)

@@ -68,18 +68,10 @@ class BatchRequest(NamedTuple):
 def draw_transform_seeds(
     run_seed: int, client: int, round_index: int, batch_indices: IntArray, block_offset: int = 0
 ) -> IntArray:
-    """Draw a seed for the random dataset transforms of each example in a client's round.
+    """Draw a seed for the random transforms of each example in a client's round, [steps, b].
 
-    Args:
-        run_seed: The run's seed.
-        client: The client's index.
-        round_index: The index of the round.
-        batch_indices: The example indices of each local step, [steps, b]. Only the shape is used.
-        block_offset: Offset into the random stream, in blocks, for further batches of the same
-            round.
-
-    Returns:
-        The seeds, [steps, b].
+    Only the shape of `batch_indices` [steps, b] is used. `block_offset` is an offset into the
+    random stream, in blocks, for further batches of the same round.
     """
     rng = create_generator(run_seed, Purpose.TRANSFORMS, client, round_index, block_offset)
     return _to_32_bit_seeds(rng.bit_generator.random_raw(batch_indices.shape))
@@ -143,8 +135,10 @@ class LazyDataset:
 
     def find_collate_generators(self) -> DatasetGenerators:
         """Return the generators that only the `collate_fn` uses."""
-        found = find_rngs_in_callable(self.collate) if self.options else ()
-        return DatasetGenerators([one for one in found if one not in self.generators.generators])
+        found = _search_for_rngs(self.collate, _list_referenced_objects) if self.options else ()
+        global_rng = getattr(random.random, "__self__", None)
+        others = [global_rng, *self.generators.generators]
+        return DatasetGenerators([one for one in found if one not in others])
 
     def _collate(self, items: list[Any], first: int) -> Any:
         """Collate examples into a batch; errors name the example at the index `first`."""
@@ -209,14 +203,8 @@ class LazyExamples:
         with use_global_seed(0), ExitStack() as restored:
             for one in dict.fromkeys(sets):
                 restored.enter_context(one.generators.preserve_states())
-            yield [
-                *zip(
-                    sets,
-                    (rows - self.starts[dataset_indices]).tolist(),
-                    seeds.tolist(),
-                    strict=True,
-                )
-            ]
+            local_rows = rows - self.starts[dataset_indices]
+            yield [*zip(sets, local_rows.tolist(), seeds.tolist(), strict=True)]
 
     def digest_files_and_options(self) -> bytes:
         """Hash the names and sizes of the datasets' files, and the options of their loaders."""
@@ -301,14 +289,9 @@ class _NestedArrayDataset:
 def concat_labels_without_loading(
     datasets: Sequence[Any], label_cache: dict[int, Tensor | None]
 ) -> Tensor | None:
-    """Concatenate the class labels of several datasets without loading their examples.
+    """Concatenate the datasets' class labels without loading examples; None if one lists none.
 
-    The labels come from an attribute `targets` or `labels`, as in torchvision, or from a Hugging
-    Face target column. The result is None if any dataset has no usable labels there.
-
-    Args:
-        datasets: The datasets.
-        label_cache: Cache of each visited dataset's labels, by `id`; clients may share a dataset.
+    `label_cache` holds the labels of each visited dataset by `id`, since clients may share one.
     """
     for dataset in datasets:
         if id(dataset) not in label_cache:
@@ -322,9 +305,8 @@ def _find_labels_without_loading(
 ) -> Tensor | None:
     """Return a dataset's class labels [n] without loading its examples, or None if impossible.
 
-    The labels come from the attribute `targets` or `labels`, or from a Hugging Face target column.
-    They must be one integer per example, with no `target_transform`. `label_cache` caches the
-    labels of the datasets inside a `Subset` or `ConcatDataset` by `id`.
+    The labels come from the attribute `targets` or `labels`, as in torchvision, or from a Hugging
+    Face target column. They must be one integer per example, with no `target_transform`.
     """
     if isinstance(dataset, ConcatDataset):
         return concat_labels_without_loading(dataset.datasets, label_cache)
@@ -439,14 +421,6 @@ def find_rngs_in_attributes(dataset: Any) -> list[Any]:
     return _search_for_rngs(dataset, _list_child_objects)
 
 
-def find_rngs_in_callable(function: Any) -> list[Any]:
-    """Find the random generators in a callable's attributes, closure, globals and arguments."""
-    global_rng = getattr(random.random, "__self__", None)
-    return [
-        one for one in _search_for_rngs(function, _list_referenced_objects) if one is not global_rng
-    ]
-
-
 def snapshot_global_rng_states() -> list[bytes]:
     """Return the states of the global generators of Python, NumPy and PyTorch."""
     states = random.getstate(), np.random.get_state(), _get_generator_state(torch.default_generator)
@@ -468,11 +442,7 @@ def _search_for_rngs(root: Any, list_children: Callable[[Any], Sequence[Any]]) -
 
 
 def _list_child_objects(value: Any) -> Sequence[Any]:
-    """Return the objects directly inside `value`, for a recursive search for random generators.
-
-    These are the values of a dict, list or tuple, or an instance's attribute values. Modules,
-    classes and containers of more than 100 entries give nothing.
-    """
+    """Return a small container's values, or the attributes of an object (no module or class)."""
     if isinstance(value, dict | list | tuple):
         parts = value.values() if isinstance(value, dict) else value
         return [*parts] if len(parts) <= _MAX_CONTAINER_ENTRIES else ()
@@ -480,11 +450,7 @@ def _list_child_objects(value: Any) -> Sequence[Any]:
 
 
 def _list_referenced_objects(value: Any) -> Sequence[Any]:
-    """Return the objects that `value` refers to, for a recursive search for random generators.
-
-    A user's function gives its closure variables, globals and defaults; a `partial` its function
-    and arguments; a method its instance. Other objects give their items or attribute values.
-    """
+    """Return an object's children, including a callable's closure, globals and arguments."""
     if isinstance(value, partial):
         return [value.func, value.args, value.keywords]
     if ismethod(value):

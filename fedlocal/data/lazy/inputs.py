@@ -9,10 +9,8 @@ need no second code path. As a tensor it shows each example under one fixed draw
 
 Local steps call `read_batch`, which draws the transforms anew, also under vmap and in a trace.
 
-Examples of any structure, whose batches reach the model as their `collate_fn` returns them.
-
-`CollatedInputs` stands where other data have their inputs, so partitions, splits, cohorts and
-digests need no second code path. It holds only the numbers of the examples.
+`CollatedInputs` stands in for examples of any structure, whose batches reach the model as
+their `collate_fn` returns them.
 """
 
 import hashlib
@@ -167,40 +165,13 @@ class StreamedInputs(TensorWithoutMemory):
         """Map a request's rows from this tensor's indices to the stream's indices."""
         return request._replace(rows=self.rows[request.rows])
 
-    def _read_step_into(
-        self, rows: IntArray, draws: IntArray, targets: bool, values: Tensor
-    ) -> None:
-        """Read one step's batches of G clients into `values` [G, B, ...].
-
-        `rows` and `draws` are [G, B]; see `read_batch`. `targets` selects targets over inputs.
-        """
-        counts = np.count_nonzero(draws, axis=1)
-        active_clients = np.flatnonzero(counts).tolist()
-        requests = [
-            BatchRequest(self.rows[rows[g, : counts[g]]], draws[g, : counts[g]] - 1)
-            for g in active_clients
-        ]
-        batches = dict(
-            zip(active_clients, self.stream.read_step(requests, not targets), strict=True)
-        )
-        for client, (client_values, size) in enumerate(zip(values, counts, strict=True)):
-            for part, batch in (
-                (client_values[:size], batches.get(client)),
-                (client_values[size:], self.stream.first_example),
-            ):
-                if batch is not None and len(part):
-                    part.copy_((batch.y if targets else batch.x).reshape(-1, *part.shape[1:]))
-
     def _allocate_examples(
         self, count: int, shape: Sequence[int], dtype: torch.dtype, device: torch.device
     ) -> Tensor:
         """Allocate [count, *shape]; refuse a large CPU tensor above half of the free memory."""
         needed = count * prod(shape) * dtype.itemsize
-        if (
-            device.type == "cpu"
-            and needed > _LARGE_READ_BYTES
-            and needed > (free := read_available_memory()) / 2
-        ):
+        is_large = device.type == "cpu" and needed > _LARGE_READ_BYTES
+        if is_large and needed > (free := read_available_memory()) / 2:
             raise FileRefused(
                 f"{self.stream.name}: {count:,} streamed examples are needed at once and take"
                 f" {needed / 1e9:.3g} GB, more than half of the {free / 1e9:.3g} GB that are free;"
@@ -238,125 +209,58 @@ class StreamedInputs(TensorWithoutMemory):
         return f"StreamedInputs(size={tuple(self.shape)}, device='{self.device}')"
 
 
-def materialize_if_streamed(value: Any) -> Any:
-    """Read a lazy `StreamedInputs` tensor fully into memory; return any other value unchanged."""
-    return value.read() if isinstance(value, StreamedInputs) else value
+class CollatedInputs(StreamedInputs):
+    """A placeholder [n] for the input tensor when the examples are dicts, graphs or the like.
 
-
-def _try_op_without_loading(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Apply the ATen operator `func` to `StreamedInputs` without reading any example, if possible.
-
-    Concatenating or splitting along the first dimension, detaching, and device or float casts give
-    lazy tensors again; `equal` compares fingerprints. Any other call returns `NotImplemented`, so
-    that `__torch_dispatch__` loads the examples instead.
-    """
-    first, *others = args
-    if func is aten.cat.default and not any(others):
-        kinds = {(id(getattr(one, "stream", None)), one.dtype, one.device) for one in first}
-        if len(kinds) == 1:
-            rows = np.concatenate([one.rows for one in first])
-            return first[0].create(first[0].stream, rows, first[0])
-    if not isinstance(first, StreamedInputs):
-        return NotImplemented
-    if func in (aten.detach.default, aten.alias.default, TO_COPY):
-        dtype = kwargs.get("dtype") or first.dtype
-        device = kwargs.get("device") or first.device
-        if dtype == first.dtype or (dtype.is_floating_point and first.is_floating_point()):
-            return first.create(first.stream, first.rows, first, dtype, device)
-    if func is aten.split.Tensor and not any(others[1:]):
-        starts = range(0, len(first), others[0])
-        return [first.select_rows(slice(start, start + others[0])) for start in starts]
-    if func is aten.equal.default and isinstance(others[0], StreamedInputs):
-        return first.fingerprint == others[0].fingerprint
-    return NotImplemented
-
-
-_HANDLE_COUNTER = count()
-_INPUTS_BY_HANDLE: WeakValueDictionary[int, StreamedInputs] = WeakValueDictionary()
-
-
-def _read_examples(
-    handle: int, rows: Tensor, draws: Tensor | None, targets: bool, shape: list[int], dtype: Any
-) -> Tensor:
-    """Read the inputs or targets of a streamed batch, as the operator `fedlocal::read_examples`.
-
-    Being a custom torch operator, the read can occur in a vmapped or traced training step.
-
-    Args:
-        handle: The integer under which the `StreamedInputs` tensor is registered.
-        rows: Example indices, [B], or [clients, B] under vmap.
-        draws: Each example's transform seed plus one, shaped like `rows`; 0 marks padding. None
-            reads the inputs with their default seeds.
-        targets: Whether to return the targets instead of the inputs.
-        shape: The shape of one example in the result.
-        dtype: The dtype of the result.
-    """
-    inputs = _INPUTS_BY_HANDLE[handle]
-    ids = rows.numpy(force=True)
-    if draws is None:
-        return inputs.read(ids, rows.device)
-    ids, seeds = (one.reshape(-1, ids.shape[-1]) for one in (ids, draws.numpy(force=True)))
-    if len(ids) == 1 and not targets and seeds.all():
-        taken = inputs.stream.take_inputs(BatchRequest(inputs.rows[ids[0]], seeds[0] - 1))
-        return taken.to(rows.device, dtype).contiguous().view(*rows.shape, *shape)
-    values = inputs._allocate_examples(ids.size, shape, dtype, rows.device)
-    inputs._read_step_into(ids, seeds, targets, values.view(*ids.shape, *shape))
-    return values.view(*rows.shape, *shape)
-
-
-def _read_examples_fake(
-    handle: int, rows: Tensor, draws: Tensor | None, targets: bool, shape: list[int], dtype: Any
-) -> Tensor:
-    """Return an uninitialized tensor [*rows.shape, *shape] in place of a streamed batch.
-
-    This is the fake (shape-only) kernel that torch calls when it traces the custom operator
-    `fedlocal::read_examples`. It reads no data, and ignores `handle`, `draws` and `targets`.
-    """
-    return rows.new_empty((*rows.shape, *shape), dtype=dtype)
-
-
-def _read_examples_vmap(
-    info: Any,
-    dims: Sequence[Any],
-    handle: int,
-    rows: Tensor,
-    draws: Tensor | None,
-    *output_spec: Any,
-) -> tuple[Tensor, int]:
-    """Read several clients' batches at once; the vmap rule of `fedlocal::read_examples`.
-
-    Args:
-        info: vmap's call information, whose `batch_size` is the number of clients.
-        dims: The mapped dimension of each operator argument, or None if it is not mapped.
-        handle: The integer under which the `StreamedInputs` tensor is registered.
-        rows: The example indices of each client's batch.
-        draws: Each example's transform seed plus one, or None for the default seeds.
-        output_spec: The operator's remaining arguments: targets flag, example shape and dtype.
-
-    Returns:
-        The stacked batches, and their client dimension, which is 0.
+    Indexing selects examples without reading them. `collate` reads them as one batch, with this
+    tensor's device and dtype; tensor operations cannot read them. `seeds` has the seed of each
+    example's random transforms, [n], or is None for the default seeds, which every run shares.
     """
 
-    def move_batch_dim_first(values: Tensor, dim: int | None) -> Tensor:
-        if dim is None:
-            return values.expand(info.batch_size, *values.shape)
-        return values.movedim(dim, 0)
+    stream: CollatedStream  # pyright: ignore[reportIncompatibleVariableOverride]
+    seeds: IntArray | None = None
 
-    batched_rows = move_batch_dim_first(rows, dims[1])
-    batched_draws = None if draws is None else move_batch_dim_first(draws, dims[2])
-    return READ_EXAMPLES(handle, batched_rows, batched_draws, *output_spec), 0
+    @staticmethod
+    def from_stream(stream: CollatedStream) -> CollatedInputs:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return a CPU placeholder for all examples of a stream, without reading them."""
+        return CollatedInputs.create(stream, np.arange(len(stream.targets)), torch.empty(0))
 
+    def collate(self) -> Any:
+        """Read these examples as one batch."""
+        batch = self.stream.take_batch(BatchRequest(self.rows, self.seeds))
+        return move_and_cast_batch(batch, self)
 
-# The read is a custom operator, so it is opaque to torch's compiler.
-_LIBRARY = torch.library.Library("fedlocal", "FRAGMENT")
-_LIBRARY.define(
-    "read_examples(int handle, Tensor rows, Tensor? draws, bool targets, int[] shape,"
-    " ScalarType dtype) -> Tensor"
-)
-_LIBRARY.impl("read_examples", _read_examples, "CompositeExplicitAutograd")
-READ_EXAMPLES = torch.ops.fedlocal.read_examples.default
-torch.library.register_fake(READ_EXAMPLES, _read_examples_fake, lib=_LIBRARY)
-torch.library.register_vmap(READ_EXAMPLES, _read_examples_vmap, lib=_LIBRARY)
+    def iterate_batches(self, requests: Sequence[BatchRequest]) -> Iterator[Any]:
+        """Yield the batch of each request."""
+        batches = self.stream.iterate([*map(self.to_stream_request, requests)])
+        return (move_and_cast_batch(batch, self) for batch in batches)
+
+    def read_batch(
+        self, rows: Tensor, draws: Tensor | None, targets: Tensor | None = None
+    ) -> Tensor:
+        """Select a training step's examples without reading them, or return `targets[rows]`.
+
+        `draws` holds each example's transform seed plus one; None selects the default seeds.
+        """
+        if targets is not None:
+            return targets[rows]
+        batch = cast(CollatedInputs, self[rows])
+        batch.seeds = None if draws is None else draws.numpy(force=True) - 1
+        return batch
+
+    def read(self, rows: Any = slice(None), device: torch.device | None = None) -> Tensor:
+        """Raise HookError, since collated examples cannot be read as one tensor."""
+        raise HookError(
+            f"a component of the run reads the inputs as one tensor, but {self.stream.name} has no"
+            " plain pairs (x, y)"
+        )
+
+    def clone(self, **options: Any) -> Tensor:
+        """Return `self`, since collated inputs are immutable."""
+        return self
+
+    def __getitem__(self, index: Any) -> Tensor:
+        return self.select_rows(index.numpy(force=True) if isinstance(index, Tensor) else index)
 
 
 class CollatedStream(Stream):
@@ -386,12 +290,9 @@ class CollatedStream(Stream):
     ) -> None:
         """Probe the datasets, and read all examples for their labels unless these are listed.
 
-        Args:
-            prefetcher: Reads the sets.
-            sample: Metadata of the examples that `select_spaced_rows` chooses.
-            is_single: Whether the run has batches of one example, whose shapes may differ.
-            has_forward: Whether a user's `forward` function reads the batches, so the last entry
-                of an example need not be its target.
+        `sample` describes the examples that `select_spaced_rows` chooses. With `is_single`, batches
+        have one example, so shapes may differ. With `has_forward`, a user's function reads the
+        batches, so the last entry of an example need not be its target.
 
         Raises:
             ValueError: Some examples cannot be joined into a batch.
@@ -401,11 +302,8 @@ class CollatedStream(Stream):
         self._has_warned = False
         count = int(self.examples.starts[-1])
         self._check_shapes(select_spaced_rows(count), sample, {})
-        requests = [
-            *map(
-                self._request_with_neighbor, select_spaced_rows(count, _NUM_HASHED_BATCHES).tolist()
-            )
-        ]
+        hashed_rows = select_spaced_rows(count, _NUM_HASHED_BATCHES).tolist()
+        requests = [self._request_with_neighbor(row) for row in hashed_rows]
         digests = []
         shapes = set[tuple[int, ...]]()
         reseeded_requests = [BatchRequest(rows, seeds=rows) for rows, _ in requests]
@@ -460,10 +358,8 @@ class CollatedStream(Stream):
         sample_labels = stack_labels_if_complete([one.label for one in sample])
         if sample_labels is None or (has_forward and listed is not None):
             return listed
-        if (
-            listed is not None
-            and listed[select_spaced_rows(count)].tolist() == sample_labels.tolist()
-        ):
+        sample_rows = select_spaced_rows(count)
+        if listed is not None and listed[sample_rows].tolist() == sample_labels.tolist():
             return listed.to(sample_labels.dtype)
         warn_of_slow_target_scan(self.name, count)
         blocks = np.split(np.arange(count), range(_LABELS_PER_REQUEST, count, _LABELS_PER_REQUEST))
@@ -486,9 +382,8 @@ class CollatedStream(Stream):
 
         `first_examples` maps each dataset's index to the first example seen; it is updated.
         """
-        for index, one in zip(
-            self.examples.find_dataset_indices(rows).tolist(), examples, strict=True
-        ):
+        dataset_indices = self.examples.find_dataset_indices(rows).tolist()
+        for index, one in zip(dataset_indices, examples, strict=True):
             first = first_examples.setdefault(index, one)
             is_stacked = self.examples.sets[index].collate is default_collate
             if one.shapes != first.shapes and is_stacked and not self._has_batch_size_one(index):
@@ -513,60 +408,119 @@ class CollatedStream(Stream):
         return batch
 
 
-class CollatedInputs(StreamedInputs):
-    """A placeholder for the input tensor when the examples are dicts, graphs or other structures.
+def materialize_if_streamed(value: Any) -> Any:
+    """Read a lazy `StreamedInputs` tensor fully into memory; return any other value unchanged."""
+    return value.read() if isinstance(value, StreamedInputs) else value
 
-    It has the shape [n] and holds only example indices, so code that partitions and splits tensors
-    works unchanged. Indexing selects examples without reading them. The method `collate` reads them
-    as one batch, with this tensor's device and dtype; tensor operations cannot read them.
 
-    Attributes:
-        seeds: The seed of each example's random transforms, [n]; None selects default seeds that
-            are the same in every run.
+def _try_op_without_loading(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Apply the ATen operator `func` to `StreamedInputs` without reading any example, if possible.
+
+    Concatenating or splitting along the first dimension, detaching, and device or float casts give
+    lazy tensors again; `equal` compares fingerprints. Any other call returns `NotImplemented`, so
+    that `__torch_dispatch__` loads the examples instead.
+    """
+    first, *others = args
+    if func is aten.cat.default and not any(others):
+        kinds = {(id(getattr(one, "stream", None)), one.dtype, one.device) for one in first}
+        if len(kinds) == 1:
+            rows = np.concatenate([one.rows for one in first])
+            return first[0].create(first[0].stream, rows, first[0])
+    if not isinstance(first, StreamedInputs):
+        return NotImplemented
+    if func in (aten.detach.default, aten.alias.default, TO_COPY):
+        dtype = kwargs.get("dtype") or first.dtype
+        device = kwargs.get("device") or first.device
+        if dtype == first.dtype or (dtype.is_floating_point and first.is_floating_point()):
+            return first.create(first.stream, first.rows, first, dtype, device)
+    if func is aten.split.Tensor and not any(others[1:]):
+        starts = range(0, len(first), others[0])
+        return [first.select_rows(slice(start, start + others[0])) for start in starts]
+    if func is aten.equal.default and isinstance(others[0], StreamedInputs):
+        return first.fingerprint == others[0].fingerprint
+    return NotImplemented
+
+
+_HANDLE_COUNTER = count()
+_INPUTS_BY_HANDLE: WeakValueDictionary[int, StreamedInputs] = WeakValueDictionary()
+
+
+def _read_examples(
+    handle: int, rows: Tensor, draws: Tensor | None, targets: bool, shape: list[int], dtype: Any
+) -> Tensor:
+    """Read the inputs or targets of a streamed batch, as the operator `fedlocal::read_examples`.
+
+    Being a custom torch operator, the read can occur in a vmapped or traced training step.
+
+    `handle` identifies the `StreamedInputs`. `rows` and `draws` are as in its `read_batch`: [B], or
+    [clients, B] under vmap. `targets` selects the targets instead of the inputs, and `shape` is
+    that of one example in the result.
+    """
+    inputs = _INPUTS_BY_HANDLE[handle]
+    ids = rows.numpy(force=True)
+    if draws is None:
+        return inputs.read(ids, rows.device)
+    # Both become [clients, B].
+    ids, seeds = (one.reshape(-1, ids.shape[-1]) for one in (ids, draws.numpy(force=True)))
+    if len(ids) == 1 and not targets and seeds.all():
+        taken = inputs.stream.take_inputs(BatchRequest(inputs.rows[ids[0]], seeds[0] - 1))
+        return taken.to(rows.device, dtype).contiguous().view(*rows.shape, *shape)
+    values = inputs._allocate_examples(ids.size, shape, dtype, rows.device)
+    counts = np.count_nonzero(seeds, axis=1)
+    active_clients = np.flatnonzero(counts).tolist()
+    requests = [
+        BatchRequest(inputs.rows[ids[g, : counts[g]]], seeds[g, : counts[g]] - 1)
+        for g in active_clients
+    ]
+    batches = dict(zip(active_clients, inputs.stream.read_step(requests, not targets), strict=True))
+    for client, client_values in enumerate(values.view(*ids.shape, *shape)):
+        for part, batch in (
+            (client_values[: counts[client]], batches.get(client)),
+            (client_values[counts[client] :], inputs.stream.first_example),
+        ):
+            if batch is not None and len(part):
+                part.copy_((batch.y if targets else batch.x).reshape(-1, *part.shape[1:]))
+    return values.view(*rows.shape, *shape)
+
+
+def _read_examples_fake(
+    handle: int, rows: Tensor, draws: Tensor | None, targets: bool, shape: list[int], dtype: Any
+) -> Tensor:
+    """Return an uninitialized batch; the fake (shape-only) kernel of `fedlocal::read_examples`."""
+    return rows.new_empty((*rows.shape, *shape), dtype=dtype)
+
+
+def _read_examples_vmap(
+    info: Any,
+    dims: Sequence[Any],
+    handle: int,
+    rows: Tensor,
+    draws: Tensor | None,
+    *output_spec: Any,
+) -> tuple[Tensor, int]:
+    """Read several clients' batches at once; the vmap rule of `fedlocal::read_examples`.
+
+    `dims` holds the mapped dimension of each operator argument, or None if it is not mapped. The
+    result is the stacked batches, and their client dimension, which is 0.
     """
 
-    stream: CollatedStream  # pyright: ignore[reportIncompatibleVariableOverride]
-    seeds: IntArray | None = None
+    def move_batch_dim_first(values: Tensor, dim: int | None) -> Tensor:
+        if dim is None:
+            return values.expand(info.batch_size, *values.shape)
+        return values.movedim(dim, 0)
 
-    @staticmethod
-    def from_stream(stream: CollatedStream) -> CollatedInputs:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Return a CPU placeholder for all examples of a stream, without reading them."""
-        return CollatedInputs.create(stream, np.arange(len(stream.targets)), torch.empty(0))
+    batched_rows = move_batch_dim_first(rows, dims[1])
+    batched_draws = None if draws is None else move_batch_dim_first(draws, dims[2])
+    return READ_EXAMPLES(handle, batched_rows, batched_draws, *output_spec), 0
 
-    def collate(self) -> Any:
-        """Read these examples as one batch."""
-        return move_and_cast_batch(
-            self.stream.take_batch(BatchRequest(self.rows, self.seeds)), self
-        )
 
-    def iterate_batches(self, requests: Sequence[BatchRequest]) -> Iterator[Any]:
-        """Yield the batch of each request."""
-        batches = self.stream.iterate([*map(self.to_stream_request, requests)])
-        return (move_and_cast_batch(batch, self) for batch in batches)
-
-    def read_batch(
-        self, rows: Tensor, draws: Tensor | None, targets: Tensor | None = None
-    ) -> Tensor:
-        """Select a training step's examples without reading them, or return `targets[rows]`.
-
-        `draws` holds each example's transform seed plus one; None selects the default seeds.
-        """
-        if targets is not None:
-            return targets[rows]
-        batch = cast(CollatedInputs, self[rows])
-        batch.seeds = None if draws is None else draws.numpy(force=True) - 1
-        return batch
-
-    def read(self, rows: Any = slice(None), device: torch.device | None = None) -> Tensor:
-        """Raise HookError, since collated examples cannot be read as one tensor."""
-        raise HookError(
-            f"a component of the run reads the inputs as one tensor, but {self.stream.name} has no"
-            " plain pairs (x, y)"
-        )
-
-    def clone(self, **options: Any) -> Tensor:
-        """Return `self`, since collated inputs are immutable."""
-        return self
-
-    def __getitem__(self, index: Any) -> Tensor:
-        return self.select_rows(index.numpy(force=True) if isinstance(index, Tensor) else index)
+# The read is a custom operator, so it is opaque to torch's compiler.
+_LIBRARY = torch.library.Library("fedlocal", "FRAGMENT")
+_LIBRARY.define(
+    "read_examples(int handle, Tensor rows, Tensor? draws, bool targets, int[] shape,"
+    " ScalarType dtype) -> Tensor"
+)
+_LIBRARY.impl("read_examples", _read_examples, "CompositeExplicitAutograd")
+READ_EXAMPLES = torch.ops.fedlocal.read_examples.default
+torch.library.register_fake(READ_EXAMPLES, _read_examples_fake, lib=_LIBRARY)
+torch.library.register_vmap(READ_EXAMPLES, _read_examples_vmap, lib=_LIBRARY)

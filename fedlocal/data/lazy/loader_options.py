@@ -84,18 +84,24 @@ def unpack_loader(loader: DataLoader[Any], loader_name: str) -> tuple[Any, Loade
     sampler: Any = batches.sampler
     options = LoaderOptions(loader, batches.batch_size, batches.drop_last)
     if type(sampler) is SubsetRandomSampler:
-        return _subset_from_sampler_indices(
-            items, [*map(int, sampler.indices)], loader_name
-        ), options
+        rows = [*map(int, sampler.indices)]
+        return _subset_from_sampler_indices(items, rows, loader_name), options
     if type(sampler) is WeightedRandomSampler:
-        weights = _read_sampler_weights(sampler, count, loader_name)
+        weights = sampler.weights.numpy(force=True)
+        needed = 1 if sampler.replacement else len(sampler)
+        is_valid = np.isfinite(weights).all() and (weights >= 0).all()
+        if len(weights) != count or not is_valid or np.count_nonzero(weights) < needed:
+            raise ValueError(
+                f"{loader_name} has {count} examples and a WeightedRandomSampler with"
+                f" {len(weights)} weights; give each example a finite weight >= 0, and at least"
+                f" {needed} a positive one"
+            )
     elif type(sampler) in (RandomSampler, SequentialSampler) and len(sampler.data_source) == count:
         weights = np.ones(count) if getattr(sampler, "replacement", False) else None
     else:
         rows, _, share = _probe_sampler(lambda: zip(sampler), count)
-        return _subset_from_sampler_indices(items, rows, loader_name), replace(
-            options, epoch_share=share
-        )
+        options = replace(options, epoch_share=share)
+        return _subset_from_sampler_indices(items, rows, loader_name), options
     return items, replace(
         options,
         weights=weights,
@@ -105,12 +111,7 @@ def unpack_loader(loader: DataLoader[Any], loader_name: str) -> tuple[Any, Loade
 
 
 def warn_of_unused_options(loaders: Mapping[str, LoaderOptions], for_evaluation: bool) -> None:
-    """Warn once about each `DataLoader` option that the run ignores.
-
-    Args:
-        loaders: The options of each loader, by the name of its dataset.
-        for_evaluation: Whether the loaders are for evaluation rather than training.
-    """
+    """Warn once about each option that the run ignores; `loaders` is keyed by dataset name."""
     dataset_by_option = dict[str, str]()
     for name, options in loaders.items():
         for unused in _describe_unused_options(options, for_evaluation):
@@ -147,10 +148,7 @@ def _describe_unused_options(options: LoaderOptions, for_evaluation: bool) -> It
 
 
 def _subset_from_sampler_indices(dataset: Any, rows: list[int], dataset_name: str) -> Subset[Any]:
-    """Return `Subset(dataset, rows)` for the indices that a `DataLoader`'s sampler has yielded.
-
-    A repeated index is refused, with the `dataset_name` in the message.
-    """
+    """Return the subset at the indices that a sampler has yielded; refuse a repeated index."""
     if len({*rows}) < len(rows):
         refuse_deviation(
             "copies",
@@ -161,30 +159,12 @@ def _subset_from_sampler_indices(dataset: Any, rows: list[int], dataset_name: st
     return Subset(dataset, rows)
 
 
-def _read_sampler_weights(
-    sampler: WeightedRandomSampler, num_examples: int, loader_name: str
-) -> FloatArray:
-    """Return a sampler's weights; raise ValueError unless they suit `num_examples` examples."""
-    weights = sampler.weights.numpy(force=True)
-    needed = 1 if sampler.replacement else len(sampler)
-    is_valid = np.isfinite(weights).all() and (weights >= 0).all()
-    if len(weights) != num_examples or not is_valid or np.count_nonzero(weights) < needed:
-        raise ValueError(
-            f"{loader_name} has {num_examples} examples and a WeightedRandomSampler with"
-            f" {len(weights)} weights; give each example a finite weight >= 0, and at least"
-            f" {needed} a positive one"
-        )
-    return weights
-
-
 def _probe_sampler(
     iterate_epoch: Callable[[], Iterable[Any]], num_examples: int
 ) -> tuple[list[int], int, float]:
     """Iterate over a user's custom sampler to find out which examples and batch sizes it yields.
 
-    Args:
-        iterate_epoch: Returns the batches of indices of a new epoch.
-        num_examples: The number of examples in the loader's dataset.
+    `iterate_epoch` returns the batches of indices of a new epoch.
 
     Returns:
         The sorted example indices, the median batch size, and the number of examples drawn per

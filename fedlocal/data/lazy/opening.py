@@ -28,7 +28,6 @@ from fedlocal.data.examples import (
 from fedlocal.data.hf_columns import is_hf_dataset
 from fedlocal.data.lazy.examples import (
     DatasetGenerators,
-    LazyDataset,
     LazyExamples,
     find_rngs_in_attributes,
     is_array_dataset,
@@ -141,7 +140,16 @@ class DatasetOpener:
                 return self.open_datasets(datasets)
         if wants_stream and joined.lazy is None:
             joined = joined._replace(lazy=self._concatenate_lazily(datasets))
-        _warn_of_dataloader_deviations(datasets, joined, is_evaluated)
+
+        # Warn where the run reads the datasets differently from a plain `DataLoader` loop.
+        name, first = next(iter(datasets.items()))
+        if joined.lazy is not None:
+            loaders = {one.name: one.options for one in joined.lazy.sets if one.options}
+            warn_of_unused_options(loaders, is_evaluated)
+        if joined.is_random and is_evaluated:
+            warn_of_random_eval_transforms(name.partition(" of client")[0])
+        if not is_evaluated and not isinstance(joined.x, CollatedInputs):
+            log_hf_column_selection(first, name)
         return joined
 
     def _needs_collation(self, dataset: Any) -> bool:
@@ -163,7 +171,7 @@ class DatasetOpener:
         With `may_collate`, pairs that fail validation are collated and reach the model unchanged.
         """
         try:
-            raw_pairs, is_random = load_xy_datasets_into_memory(
+            raw_pairs, is_random = _load_xy_datasets_into_memory(
                 datasets, seed, self.cleanup, self.record_random_draw
             )
         except ValueError as error:
@@ -211,10 +219,8 @@ class DatasetOpener:
     ) -> JoinedDatasets:
         """Open datasets for reading on demand: as (x, y) pairs if possible, and else collated.
 
-        Args:
-            datasets: The datasets, by their names in messages.
-            may_stack: Whether to try streaming the examples as pairs of one shape.
-            refusal: The error from loading the datasets, which is raised if this fails too.
+        Pairs are tried only with `may_stack`. `refusal` is the error from loading the datasets,
+        which is raised if this fails too.
         """
         try:
             lazy = self._concatenate_lazily(datasets)
@@ -223,13 +229,10 @@ class DatasetOpener:
         workers = max([self.workers, *(one.num_workers for one in lazy.loaders)])
         prefetcher = Prefetcher(lazy, workers)
         x = None
-        sample = next(
-            prefetcher.iterate([ReproducibilityProbe(select_spaced_rows(lazy.starts[-1]))])
-        )
-        faulty = next(
-            (one for one in sample if one.fault in (OVERWRITTEN_MESSAGE, UNREPEATABLE_MESSAGE)),
-            None,
-        )
+        probe = ReproducibilityProbe(select_spaced_rows(lazy.starts[-1]))
+        sample = next(prefetcher.iterate([probe]))
+        faults = OVERWRITTEN_MESSAGE, UNREPEATABLE_MESSAGE
+        faulty = next((one for one in sample if one.fault in faults), None)
         accumulating = [one.name for one in sample if one.fault == ACCUMULATING_MESSAGE]
         if faulty is not None:
             self._report_irreproducibility(faulty.fault, faulty.name)
@@ -264,15 +267,13 @@ class DatasetOpener:
         return JoinedDatasets(x, x.stream.targets, sizes, is_random, lazy)
 
     def _concatenate_lazily(self, datasets: Mapping[str, Any]) -> LazyExamples:
-        return LazyExamples(
-            [self._wrap_dataset(dataset, name) for name, dataset in datasets.items()]
-        )
-
-    def _wrap_dataset(self, dataset: Any, name: str) -> LazyDataset:
-        """Wrap one dataset for lazy reading; a user's `forward` gets Hugging Face tensors."""
-        if self.has_forward and is_hf_dataset(dataset) and dataset.format["type"] is None:
-            dataset = dataset.with_format("torch", columns=dataset.format["columns"])
-        return open_lazy_dataset(dataset, name)
+        """Wrap datasets for lazy reading; a user's `forward` gets Hugging Face tensors."""
+        sets = []
+        for name, dataset in datasets.items():
+            if self.has_forward and is_hf_dataset(dataset) and dataset.format["type"] is None:
+                dataset = dataset.with_format("torch", columns=dataset.format["columns"])
+            sets.append(open_lazy_dataset(dataset, name))
+        return LazyExamples(sets)
 
     def _report_irreproducibility(self, fault: str, name: str) -> None:
         """Raise ValueError with the message template `fault`, filled with an example's name.
@@ -293,29 +294,6 @@ def warn_of_random_eval_transforms(dataset_name: str) -> None:
     )
 
 
-def _warn_of_dataloader_deviations(
-    datasets: Mapping[str, Any], joined: JoinedDatasets, for_evaluation: bool
-) -> None:
-    """Warn where fedlocal reads a user's datasets differently from a plain `DataLoader` loop.
-
-    The warnings cover ignored loader options, random transforms of evaluated examples,
-    and the Hugging Face columns that were chosen automatically.
-
-    Args:
-        datasets: The user's datasets, keyed by display name.
-        joined: Their concatenated examples, as the run will read them.
-        for_evaluation: Whether these are test or validation data rather than training data.
-    """
-    name, first = next(iter(datasets.items()))
-    if joined.lazy is not None:
-        loaders = {one.name: one.options for one in joined.lazy.sets if one.options}
-        warn_of_unused_options(loaders, for_evaluation)
-    if joined.is_random and for_evaluation:
-        warn_of_random_eval_transforms(name.partition(" of client")[0])
-    if not for_evaluation and not isinstance(joined.x, CollatedInputs):
-        log_hf_column_selection(first, name)
-
-
 def can_stream(dataset: Any) -> bool:
     """Return whether a dataset can be read on demand instead of being loaded into memory.
 
@@ -325,7 +303,7 @@ def can_stream(dataset: Any) -> bool:
     return is_dataset or is_hf_dataset(dataset)
 
 
-def load_xy_datasets_into_memory(
+def _load_xy_datasets_into_memory(
     datasets_by_name: Mapping[str, Any],
     seed: int | None,
     cleanup: ExitStack,
@@ -351,7 +329,8 @@ def load_xy_datasets_into_memory(
     datasets = {
         name: one
         for name, one in datasets_by_name.items()
-        if can_stream(one) and _is_nonempty_map_style(one)
+        if can_stream(one) and not isinstance(one, IterableDataset)
+        if hasattr(one, "__len__") and len(one) > 0
     }
     lists = (
         one
@@ -400,30 +379,19 @@ def load_xy_datasets_into_memory(
 def _detect_random_transforms(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
     """Reread a few examples with different seeds, and return whether any has a random transform.
 
-    A warning is logged if an example differs between reads with the same seed.
-
-    Args:
-        datasets: The user's datasets, keyed by display name.
-        has_drawn: Whether loading them consumed random numbers; more examples are then reread.
+    More examples are reread if loading `has_drawn` random numbers. A warning is logged if an
+    example differs between reads with the same seed.
     """
     lazy = LazyExamples([open_lazy_dataset(one, name) for name, one in datasets.items()])
     count = lazy.starts[-1]
-    rows = (
-        select_spaced_rows(count) if has_drawn else select_spaced_rows(count, _NUM_REREAD_EXAMPLES)
-    )
+    if has_drawn:
+        rows = select_spaced_rows(count)
+    else:
+        rows = select_spaced_rows(count, _NUM_REREAD_EXAMPLES)
     sample = ReproducibilityProbe(rows).read_from(lazy)
     for example in [one for one in sample if one.fault][:1]:
         log.warning("%s", example.fault.format(example.name))
     return any(one.is_random for one in sample)
-
-
-def _is_nonempty_map_style(dataset: Any) -> bool:
-    """Return whether a dataset has a positive length and is not an `IterableDataset`."""
-    return (
-        hasattr(dataset, "__len__")
-        and not isinstance(dataset, IterableDataset)
-        and len(dataset) > 0
-    )
 
 
 class _PeekedDataset(Dataset[Any]):

@@ -49,7 +49,7 @@ class BatchQueue:
         is_started: Whether the consumer has begun to take batches, which gives the queue priority.
         num_taken: Number of requests whose batches are no longer needed.
         num_submitted: Number of requests that were consumed or sent to the workers.
-        batches: The results that have arrived, by index; a `WorkerFailure` for a failed read.
+        batches: The results that have arrived, by index; a `_WorkerFailure` for a failed read.
     """
 
     requests: Sequence[BatchRequest]
@@ -77,7 +77,9 @@ class Prefetcher:
         """Validate the number of `workers`, and limit it to the number of CPU cores."""
         check_integer("workers", workers, 0, "; 0 reads in the main process")
         self.examples = examples
-        self.workers = min(workers, _count_cores())
+        has_affinity = hasattr(os, "sched_getaffinity")
+        cores = len(os.sched_getaffinity(0)) if has_affinity else os.cpu_count() or 1
+        self.workers = min(workers, cores)
         if self.workers and multiprocessing.current_process().daemon:
             self.workers = 0
             log.warning("a daemon process cannot start workers, nor call their worker_init_fn")
@@ -126,11 +128,9 @@ class Prefetcher:
             batch = queue.batches[index]
             queue.num_taken = index + 1
             queue.batches = {at: one for at, one in queue.batches.items() if at > index}
-            return (
-                self._retry_failed_read(request, batch)
-                if isinstance(batch, WorkerFailure)
-                else batch
-            )
+            if isinstance(batch, _WorkerFailure):
+                return self._retry_failed_read(request, batch)
+            return batch
 
     def stop(self) -> None:
         """End the workers; the next read starts new ones."""
@@ -140,7 +140,7 @@ class Prefetcher:
                 queue.num_submitted = queue.num_taken
                 queue.batches = {}
 
-    def _retry_failed_read(self, request: BatchRequest, failure: WorkerFailure) -> Any:
+    def _retry_failed_read(self, request: BatchRequest, failure: _WorkerFailure) -> Any:
         """Retry a failed read in this process, so that a user's error has its full traceback."""
         try:
             batch = self._read_in_process(request)
@@ -196,16 +196,19 @@ class Prefetcher:
             default=_DEFAULT_PREFETCH_FACTOR,
         )
         contexts = filter(None, (one.multiprocessing_context for one in user_loaders))
+        # Python's default, "forkserver", would import torch again, and cannot send a lambda.
+        is_spawning = multiprocessing.get_start_method(allow_none=True) == "spawn"
+        start_method = "fork" if sys.platform == "linux" and not is_spawning else "spawn"
         loader = DataLoader(
-            WorkerDataset(self.examples),
+            _WorkerDataset(self.examples),
             batch_size=None,
             sampler=_generate_prefetch_tasks(self._queues, ahead * self.workers),
             num_workers=self.workers,
             prefetch_factor=ahead,
             timeout=max((one.timeout for one in user_loaders), default=0),
-            multiprocessing_context=next(contexts, None) or _choose_start_method(),
-            collate_fn=collate_identity,
-            worker_init_fn=set_up_worker,
+            multiprocessing_context=next(contexts, start_method),
+            collate_fn=_collate_identity,
+            worker_init_fn=_set_up_worker,
             # Otherwise the loader draws from the global generator.
             generator=torch.Generator(),
         )
@@ -228,7 +231,7 @@ def prefetch_worker_scope() -> Iterator[None]:
 def _generate_prefetch_tasks(
     queues: WeakValueDictionary[int, BatchQueue], prefetch_depth: int
 ) -> Iterator[ReadTask]:
-    """Yield read tasks for the workers forever, up to `prefetch_depth` batches ahead per queue."""
+    """Yield read tasks for the workers forever, without holding any queue between two tasks."""
     while True:
         yield _claim_next_prefetch_task(queues, prefetch_depth)
 
@@ -240,9 +243,6 @@ def _claim_next_prefetch_task(
 
     The started queue with the fewest prefetched batches comes first, then the queue that starts
     next. No queue gets more than `prefetch_depth` batches in advance.
-
-    Returns:
-        (queue id, index in the queue, batch request), or None if there is nothing to prefetch.
     """
     unfinished = {n: one for n, one in queues.items() if one.num_submitted < len(one.requests)}
     next_to_start = next((n for n, one in queues.items() if not one.is_started), None)
@@ -260,26 +260,11 @@ def _claim_next_prefetch_task(
     return queue_id, queue.num_submitted - 1, queue.requests[queue.num_submitted - 1]
 
 
-def _choose_start_method() -> str:
-    """Return the multiprocessing start method for data-loading workers.
-
-    On Linux they are forked unless the program has chosen "spawn". Python's default, "forkserver",
-    would import torch again, and cannot send a transform that is a lambda.
-    """
-    is_spawning = multiprocessing.get_start_method(allow_none=True) == "spawn"
-    return "fork" if sys.platform == "linux" and not is_spawning else "spawn"
-
-
-def _count_cores() -> int:
-    """Return the number of CPU cores that this process may run on."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-
-
-class WorkerFailure(str):
+class _WorkerFailure(str):
     """The `repr` of an exception in a worker, which is sent back in place of a batch."""
 
 
-class WorkerDataset(Dataset[Any]):
+class _WorkerDataset(Dataset[Any]):
     """Adapts lazy examples to `DataLoader` workers, which read a whole batch per lookup.
 
     An index is a task (queue id, position in the queue, batch request) rather than an integer, and
@@ -298,19 +283,18 @@ class WorkerDataset(Dataset[Any]):
             return bytes(ForkingPickler.dumps(None))
         queue_id, position, request = index
         try:
-            return bytes(
-                ForkingPickler.dumps((queue_id, position, request.read_from(self.examples)))
-            )
+            batch = request.read_from(self.examples)
+            return bytes(ForkingPickler.dumps((queue_id, position, batch)))
         except Exception as error:
-            return bytes(ForkingPickler.dumps((queue_id, position, WorkerFailure(repr(error)))))
+            return bytes(ForkingPickler.dumps((queue_id, position, _WorkerFailure(repr(error)))))
 
 
-def collate_identity(result: Any) -> Any:
+def _collate_identity(result: Any) -> Any:
     """Return a worker's result unchanged; the default `collate_fn` would convert it."""
     return result
 
 
-def set_up_worker(worker: int) -> None:
+def _set_up_worker(worker: int) -> None:
     """Initialize the data-loading worker process with the id `worker`.
 
     The worker ignores Ctrl-C and job scheduler signals, so that the main process can finish its

@@ -114,8 +114,7 @@ class ExampleDataset(Dataset[Any]):
     def open_reader(self) -> ItemReader:
         """Return the reader; the first call copies examples from a GPU, which a fork cannot do."""
         if self._reader is None:
-            source = self._examples.source
-            self._reader = create_item_reader(source.x, source.y, source.scale, self._examples.rows)
+            self._reader = _create_item_reader(self._examples.source, self._examples.rows)
         return self._reader
 
     def _read_items(self, positions: IntArray) -> list[Any]:
@@ -154,16 +153,16 @@ def split_into_eval_batches(
     """
     batch_size = batch_size if is_batch_independent else max(1, len(rows))
     if not isinstance(x, StreamedInputs) or not len(rows) or not needs_per_dataset_batches(x):
-        return _split_into_batches(rows, batch_size)
+        return [rows[start : start + batch_size] for start in range(0, len(rows), batch_size)]
     examples = x.stream.examples
     dataset_indices = examples.find_dataset_indices(x.rows[rows])
     starts = [0, *np.flatnonzero(np.diff(dataset_indices)) + 1]
-    loaders = (examples.sets[index].options for index in dataset_indices[starts])
-    return [
-        batch
-        for options, part in zip(loaders, np.split(rows, starts[1:]), strict=True)
-        for batch in _split_into_batches(part, options.batch_size if options else batch_size)
-    ]
+    batches = []
+    for index, part in zip(dataset_indices[starts], np.split(rows, starts[1:]), strict=True):
+        options = examples.sets[index].options
+        size = options.batch_size if options else batch_size
+        batches += [part[start : start + size] for start in range(0, len(part), size)]
+    return batches
 
 
 def needs_per_dataset_batches(x: Tensor) -> bool:
@@ -175,11 +174,6 @@ def needs_per_dataset_batches(x: Tensor) -> bool:
     if isinstance(x, CollatedInputs):
         return True
     return isinstance(x, StreamedInputs) and bool(x.stream.examples.loaders)
-
-
-def _split_into_batches(rows: IntArray, size: int) -> list[IntArray]:
-    """Split rows into consecutive batches of at most `size`."""
-    return [rows[start : start + size] for start in range(0, len(rows), size)]
 
 
 class ItemReader(ABC):
@@ -197,26 +191,18 @@ class ItemReader(ABC):
         return default_collate(items)
 
 
-def create_item_reader(
-    x: Tensor, y: Tensor, normalization: Scale | None, rows: IntArray
-) -> ItemReader:
-    """Create a CPU reader of single examples that suits the way the inputs `x` are stored.
-
-    Args:
-        x: All inputs: an in-memory tensor, or a lazy one that reads examples on demand.
-        y: All targets.
-        normalization: Normalization of uint8 images; None for other inputs.
-        rows: Indices of the examples that the reader serves.
-    """
-    normalization = normalization and Scale(normalization.mean.cpu(), normalization.std.cpu())
+def _create_item_reader(source: Source, rows: IntArray) -> ItemReader:
+    """Create a CPU reader of the examples at `rows` that suits the way the inputs are stored."""
+    x = source.x
+    scale = source.scale and Scale(source.scale.mean.cpu(), source.scale.std.cpu())
     if not isinstance(x, StreamedInputs):
-        return _LoadedPairReader(x, y, normalization, rows)
+        return _LoadedPairReader(x, source.y, scale, rows)
     if (was_taken := x.stream.prefetcher.was_taken) is not None:
         # Other processes may read any of them.
         was_taken[x.rows[rows]] = True
     if isinstance(x, CollatedInputs):
         return _RawItemReader(x, rows)
-    return _StreamedPairReader(x, y, normalization, rows)
+    return _StreamedPairReader(x, source.y, scale, rows)
 
 
 class _LoadedPairReader(ItemReader):
@@ -266,9 +252,8 @@ class _RawItemReader(ItemReader):
         self._like = torch.empty(0, dtype=x.dtype, device="cpu")
 
     def read(self, request: BatchRequest) -> list[Any]:
-        with self._examples.locate_examples(
-            request._replace(rows=self._rows[request.rows])
-        ) as locations:
+        request = request._replace(rows=self._rows[request.rows])
+        with self._examples.locate_examples(request) as locations:
             return [dataset.read_item(row, seed) for dataset, row, seed in locations]
 
     def collate(self, items: list[Any], seed: int) -> Any:

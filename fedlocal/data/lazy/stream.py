@@ -1,4 +1,8 @@
-"""Pairs (x, y) of one shape, whose inputs are read on demand and whose targets are in memory."""
+"""Streams of examples whose inputs are read on demand and whose targets are in memory.
+
+`ExampleStream` reads pairs (x, y) of one shape. `ReproducibilityProbe` inspects a sample of any
+dataset's examples before a stream is opened.
+"""
 
 import hashlib
 import threading
@@ -155,11 +159,17 @@ class ExampleStream(Stream):
         rows = select_spaced_rows(count)
         inputs, targets, name = next(self.prefetcher.iterate([BatchRequest(rows)]))
         self.first_example = PairBatch(inputs[:1].clone(), targets[:1].clone(), name)
-        self.has_labels = labels is not None and _are_equal(labels[rows], targets)
+        self.has_labels = (
+            labels is not None and labels.dtype == targets.dtype and labels[rows].equal(targets)
+        )
         if labels is not None and self.has_labels:
             self.targets = labels
         else:
-            self.targets = self._read_targets(count)
+            warn_of_slow_target_scan(self.name, count)
+            self.targets = targets.new_empty(count, *targets.shape[1:])
+            for block_slice, batch in self._read_unchecked_blocks(np.arange(count)):
+                _check_same_shape_and_dtype(self.first_example, batch)
+                self.targets[block_slice] = batch.y
         digest = hashlib.sha256(identity)
         for part in (inputs, self.targets):
             digest.update(part.contiguous().numpy().data)
@@ -227,15 +237,6 @@ class ExampleStream(Stream):
         )
         return zip(places, batches, strict=True)
 
-    def _read_targets(self, count: int) -> Tensor:
-        """Read all examples for their targets."""
-        warn_of_slow_target_scan(self.name, count)
-        targets = self.first_example.y.new_empty(count, *self.first_example.y.shape[1:])
-        for block_slice, batch in self._read_unchecked_blocks(np.arange(count)):
-            _check_same_shape_and_dtype(self.first_example, batch)
-            targets[block_slice] = batch.y
-        return targets
-
     def _check_batch(self, request: BatchRequest, batch: PairBatch) -> PairBatch:
         """Validate and return a batch; fixed targets must equal the cached targets."""
         _check_same_shape_and_dtype(self.first_example, batch)
@@ -247,6 +248,95 @@ class ExampleStream(Stream):
                 " both agree, and let transforms draw from the global random generators"
             )
         return batch
+
+
+def open_pair_stream(examples: LazyExamples, workers: int, allows_nan: bool) -> ExampleStream:
+    """Return a stream that reads datasets of (x, y) pairs on demand.
+
+    `workers` processes read ahead. With `allows_nan`, NaN or inf in the inputs only causes a
+    warning.
+
+    Raises:
+        ValueError: An example that is read is invalid.
+    """
+    collate = partial(_collate_pairs, allows_nan=allows_nan)
+    sets = [_PairDataset(s.name, s.items, collate, s.options, s.generators) for s in examples.sets]
+    labels = concat_labels_without_loading([one.items for one in sets], {})
+    kind = _NanTolerantStream if allows_nan else ExampleStream
+    return kind(LazyExamples(sets), workers, labels, examples.digest_files_and_options())
+
+
+class _NanTolerantStream(ExampleStream):
+    """A stream of (x, y) examples that warns once about NaN or inf inputs instead of failing.
+
+    The user's model may be written to handle such values.
+    """
+
+    _has_warned = False
+
+    def _check_batch(self, request: BatchRequest, batch: PairBatch) -> PairBatch:
+        # A sum is quicker than a test of each value, but it may overflow.
+        if not (self._has_warned or batch.x.sum().isfinite() or batch.x.isfinite().all()):
+            self._has_warned = True
+            first = next(at for at, x in enumerate(batch.x) if not x.isfinite().all())
+            name = self.examples.describe_item(request.rows[first])
+            log.warning("%s has values that are NaN or inf", name)
+        return super()._check_batch(request, batch)
+
+
+class _DatasetItem(NamedTuple):
+    """An item as a user's dataset returned it, with its place and its name for error messages."""
+
+    value: Any
+    dataset_name: str
+    row: int
+    name: str
+
+
+class _PairDataset(LazyDataset):
+    """A lazily read dataset of (x, y) pairs that tags each item with its dataset name and index.
+
+    Errors in stacking a batch can then name the faulty example.
+    """
+
+    def read_item(self, index: int, seed: int) -> _DatasetItem:
+        name = self.describe_item(index)
+        if not is_hf_dataset(self.items):
+            return _DatasetItem(super().read_item(index, seed), self.name, index, name)
+        set_global_seeds(seed)
+        x, y = extract_inputs_and_targets(self.items.select([index]), name)
+        return _DatasetItem((x[0], y[0]), self.name, index, name)
+
+
+def _collate_pairs(items: Sequence[_DatasetItem], allows_nan: bool) -> PairBatch:
+    """Validate (x, y) items and stack them into a batch; `allows_nan` permits NaN and inf in x.
+
+    Raises:
+        FileRefused: An item is invalid, or differs in shape or dtype. The message names that item.
+    """
+    try:
+        examples = [item_to_tensor_pair(item.value, item.dataset_name, item.row) for item in items]
+        if len({(x.shape, x.dtype, y.shape, y.dtype) for x, y in examples}) == 1:
+            with suppress(ValueError):
+                # In a worker, this stacks directly into shared memory.
+                inputs, targets = default_collate(examples)
+                return _to_validated_cpu_batch(inputs, targets, items[0].name, allows_nan)
+        singles = [
+            _to_validated_cpu_batch(x[None], y[None], item.name, allows_nan)
+            for (x, y), item in zip(examples, items, strict=True)
+        ]
+        return concat_pair_batches(singles)
+    except ValueError as error:
+        raise FileRefused(str(error)) from None
+
+
+def _to_validated_cpu_batch(x: Tensor, y: Tensor, display_name: str, allows_nan: bool) -> PairBatch:
+    """Validate a batch's inputs and targets, and convert them to plain CPU tensors."""
+    # A subclass, such as MONAI's, may lack operations of a tensor.
+    x = x.as_subclass(Tensor)
+    y = y.as_subclass(Tensor)
+    inputs = as_inputs(x, f"{display_name}: x", allows_nan)
+    return PairBatch(inputs.cpu(), as_targets(y, f"{display_name}: y").cpu(), display_name)
 
 
 def concat_pair_batches(batches: Sequence[PairBatch]) -> PairBatch:
@@ -268,11 +358,6 @@ def _check_same_shape_and_dtype(one: PairBatch, other: PairBatch) -> None:
                 + ", so let the transform resize images and convert them to RGB" * (a.dim() == 4)
                 + ", or come from a DataLoader whose collate_fn joins them"
             )
-
-
-def _are_equal(one: Tensor, other: Tensor) -> bool:
-    """Return whether two tensors have the same dtype, shape and values."""
-    return one.dtype == other.dtype and one.equal(other)
 
 
 def _make_request_key(request: BatchRequest) -> bytes:
@@ -353,10 +438,7 @@ def stack_labels_if_complete(labels: Sequence[float | None]) -> Tensor | None:
 
 
 def warn_of_slow_target_scan(dataset_name: str, num_examples: int) -> None:
-    """Warn that startup is slow because all `num_examples` examples are read for their targets.
-
-    `dataset_name` is the dataset's name. Nothing is logged for fewer than 10,000 examples.
-    """
+    """Warn that the start is slow if many examples are read for their targets."""
     if num_examples >= _LONG_PASS_EXAMPLES:
         log.warning(
             "%s: reading all %d examples once for their targets; a Dataset that lists its class"
@@ -380,103 +462,3 @@ def _extract_example_metadata(item: Any, example_name: str) -> ExampleMetadata:
     return ExampleMetadata(
         example_name, shapes, label.item() if is_label else None, is_pair, is_converted
     )
-
-
-def open_pair_stream(examples: LazyExamples, workers: int, allows_nan: bool) -> ExampleStream:
-    """Return a stream that reads datasets of (x, y) pairs on demand.
-
-    Args:
-        examples: The concatenated datasets.
-        workers: Number of processes that read ahead; 0 reads in this process.
-        allows_nan: Whether NaN or inf in the inputs causes a warning instead of an error.
-
-    Raises:
-        ValueError: An example that is read is invalid.
-    """
-    collate = partial(_collate_pairs, allows_nan=allows_nan)
-    sets = [_PairDataset(s.name, s.items, collate, s.options, s.generators) for s in examples.sets]
-    labels = concat_labels_without_loading([one.items for one in sets], {})
-    kind = _NanTolerantStream if allows_nan else ExampleStream
-    return kind(LazyExamples(sets), workers, labels, examples.digest_files_and_options())
-
-
-class _NanTolerantStream(ExampleStream):
-    """A stream of (x, y) examples that warns once about NaN or inf inputs instead of failing.
-
-    The user's model may be written to handle such values.
-    """
-
-    _has_warned = False
-
-    def _check_batch(self, request: BatchRequest, batch: PairBatch) -> PairBatch:
-        # A sum is quicker than a test of each value, but it may overflow.
-        if not (self._has_warned or batch.x.sum().isfinite() or batch.x.isfinite().all()):
-            self._has_warned = True
-            first = next(at for at, x in enumerate(batch.x) if not x.isfinite().all())
-            name = self.examples.describe_item(request.rows[first])
-            log.warning("%s has values that are NaN or inf", name)
-        return super()._check_batch(request, batch)
-
-
-class _DatasetItem(NamedTuple):
-    """An item of a user's dataset, with the dataset's name and its index for error messages.
-
-    Attributes:
-        value: The item as the dataset returned it.
-        dataset_name: Name of the dataset.
-        row: Index of the item in the dataset.
-        name: Name of the item in messages.
-    """
-
-    value: Any
-    dataset_name: str
-    row: int
-    name: str
-
-
-class _PairDataset(LazyDataset):
-    """A lazily read dataset of (x, y) pairs that tags each item with its dataset name and index.
-
-    Errors in stacking a batch can then name the faulty example.
-    """
-
-    def read_item(self, index: int, seed: int) -> _DatasetItem:
-        name = self.describe_item(index)
-        if not is_hf_dataset(self.items):
-            return _DatasetItem(super().read_item(index, seed), self.name, index, name)
-        set_global_seeds(seed)
-        x, y = extract_inputs_and_targets(self.items.select([index]), name)
-        return _DatasetItem((x[0], y[0]), self.name, index, name)
-
-
-def _collate_pairs(items: Sequence[_DatasetItem], allows_nan: bool) -> PairBatch:
-    """Validate (x, y) items and stack them into a batch; `allows_nan` permits NaN and inf in x.
-
-    Raises:
-        FileRefused: An item is invalid, or differs in shape or dtype. The message names that item.
-    """
-    try:
-        examples = [item_to_tensor_pair(item.value, item.dataset_name, item.row) for item in items]
-        if len({(x.shape, x.dtype, y.shape, y.dtype) for x, y in examples}) == 1:
-            with suppress(ValueError):
-                # In a worker, this stacks directly into shared memory.
-                inputs, targets = default_collate(examples)
-                return _to_validated_cpu_batch(inputs, targets, items[0].name, allows_nan)
-        each = zip(examples, items, strict=True)
-        return concat_pair_batches(
-            [
-                _to_validated_cpu_batch(x[None], y[None], item.name, allows_nan)
-                for (x, y), item in each
-            ]
-        )
-    except ValueError as error:
-        raise FileRefused(str(error)) from None
-
-
-def _to_validated_cpu_batch(x: Tensor, y: Tensor, display_name: str, allows_nan: bool) -> PairBatch:
-    """Validate a batch's inputs and targets, and convert them to plain CPU tensors."""
-    # A subclass, such as MONAI's, may lack operations of a tensor.
-    x = x.as_subclass(Tensor)
-    y = y.as_subclass(Tensor)
-    inputs = as_inputs(x, f"{display_name}: x", allows_nan)
-    return PairBatch(inputs.cpu(), as_targets(y, f"{display_name}: y").cpu(), display_name)

@@ -29,10 +29,11 @@ def is_flat_xy_pair(value: Any) -> bool:
 
     Neither element may be a mapping, or a list or tuple that contains tensors or NumPy arrays.
     """
-    return (
-        isinstance(value, tuple | list)
-        and len(value) == 2
-        and not any(map(_is_array_container, value))
+    if not isinstance(value, tuple | list) or len(value) != 2:
+        return False
+    return not any(
+        isinstance(part, Mapping) or (isinstance(part, tuple | list) and any(map(is_array, part)))
+        for part in value
     )
 
 
@@ -118,24 +119,13 @@ def hash_nested_values(value: Any) -> str:
     digest = hashlib.sha256()
     for one in iterate_leaf_values(value):
         if isinstance(one, Tensor):
-            one = _tensor_to_bytes(one)
+            one = one.detach().cpu()
+            if one.is_nested or one.layout != torch.strided:
+                one = (one.coalesce() if one.is_sparse else one).values()
+            flat = one.as_subclass(Tensor).reshape(-1).clone(memory_format=torch.contiguous_format)
+            one = flat.view(torch.uint8).numpy()
         if isinstance(one, np.ndarray):
             digest.update(repr(one.shape).encode() + one.tobytes())
         elif not (isinstance(one, str) and isabs(one)):
             digest.update(repr(one).encode())
     return digest.hexdigest()
-
-
-def _tensor_to_bytes(tensor: Tensor) -> Any:
-    """Return the raw bytes of a dense, sparse or nested tensor's values as a uint8 array."""
-    tensor = tensor.detach().cpu()
-    if tensor.is_nested or tensor.layout != torch.strided:
-        tensor = (tensor.coalesce() if tensor.is_sparse else tensor).values()
-    flat = tensor.as_subclass(Tensor).reshape(-1).clone(memory_format=torch.contiguous_format)
-    return flat.view(torch.uint8).numpy()
-
-
-def _is_array_container(value: Any) -> bool:
-    """Return whether a value is a mapping, or a list or tuple that holds an array."""
-    is_sequence = isinstance(value, tuple | list)
-    return isinstance(value, Mapping) or (is_sequence and any(map(is_array, value)))
