@@ -1,6 +1,7 @@
 """Read the weights, the history and the models of an unfinished run from its last checkpoint.
 
-Load the models of an unfinished run on a table or on images from its last checkpoint.
+`fedlocal.read_checkpoint` needs no data. `fedlocal.predict` needs the models of a run on a table or
+on images.
 
 A checkpoint holds the states of a method. Which model they stand for depends on the method, and for
 some on the clients' examples, so the run is built again: on its training data if they are
@@ -36,7 +37,7 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.metadata import Vocabulary, read_vocabulary
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.tables.preparation import Preparation, read_table_preprocessing
-from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.migrations.checkpoints import Sizes, infer_model_sizes
 from fedlocal.objective.criteria import BinaryCrossEntropy
 from fedlocal.prediction.new_examples import get_input_shape_and_classes, read_preprocessing
@@ -176,11 +177,8 @@ def export_checkpoint_for_prediction(
 
     `fedlocal.predict` uses this to read the last checkpoint as if the run had ended there.
 
-    Args:
-        folder: The run folder.
-        output_folder: The folder that receives the files.
-        include_best: Whether to write the models of the best round so far, too.
-        uses_client: Whether the caller needs a personalized model.
+    `include_best` adds the models of the best round so far. `uses_client` says whether the caller
+    needs a personalized model.
 
     Returns:
         The entries of summary.json that prediction needs: `config` and, where they apply,
@@ -203,7 +201,7 @@ def export_checkpoint_for_prediction(
         job, checkpoint = _rebuild_job_on_training_data(folder, cfg)
     except ConfigError as error:
         job = _rebuild_job_on_placeholders(folder, cfg)
-        checkpoint = job and _load_run_checkpoint(folder)
+        checkpoint = job and load_checkpoint(folder / CHECKPOINT, torch.device("cpu"))
         if not (job and checkpoint) or _needs_examples(job, cfg, checkpoint, uses_client):
             raise ValueError(
                 f"{folder} is unfinished, and this model of its checkpoint needs its training"
@@ -212,7 +210,14 @@ def export_checkpoint_for_prediction(
     sim = job.simulation
     if isinstance(sim, Simulation) and "late_buffers" in checkpoint.superseded_rules:
         sim = _omit_late_buffers(sim)
-    if _is_missing_site_models(sim, checkpoint.progress.state.clients):
+    # In a deployment, each client's model stays at its site.
+    client_state = checkpoint.progress.state.clients
+    if isinstance(sim, MethodSimulation):
+        # The state of clients in this process is a plain tuple.
+        lacks_models = sim.keeps_models and type(client_state) is not tuple
+    else:
+        lacks_models = not isinstance(client_state, ClientTable) and has_per_client_models(sim)
+    if lacks_models:
         raise ValueError(
             f"{folder} is unfinished, and its model is the mean of models that the sites hold;"
             " after `fedlocal-deploy stop`, predict with models/ at a site"
@@ -242,29 +247,6 @@ def export_checkpoint_for_prediction(
     return {"config": OmegaConf.to_container(cfg, resolve=True)} | personal_entry | best_round
 
 
-def _load_run_checkpoint(folder: Path) -> Checkpoint:
-    """Load a run's last checkpoint, which must exist, onto the CPU.
-
-    Call this after rebuilding the run from its configuration, since that imports the classes that
-    the checkpoint refers to.
-    """
-    saved = load_checkpoint(folder / CHECKPOINT, torch.device("cpu"))
-    assert saved is not None
-    return saved
-
-
-def _is_missing_site_models(sim: AnySimulation, client_state: Any) -> bool:
-    """Return whether a checkpoint lacks client models that the run's final model is made from.
-
-    This happens in a deployment, where each client's model stays on its own machine (site).
-    `client_state` is the client state stored in the checkpoint.
-    """
-    if isinstance(sim, MethodSimulation):
-        # The state of clients in this process is a plain tuple.
-        return sim.keeps_models and type(client_state) is not tuple
-    return not isinstance(client_state, ClientTable) and has_per_client_models(sim)
-
-
 def _rebuild_job_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
     """Rebuild a run on its training data, and return (job, last checkpoint).
 
@@ -283,11 +265,11 @@ def _rebuild_job_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, C
     add_stored_partition(run_config, folder)
     with chdir(original_cwd if needs_original_cwd else "."):
         job = build(run_config, preprocessing)
-    checkpoint = _load_run_checkpoint(folder)
-    if update_data_digest(checkpoint.identity, job.simulation).data not in (
-        "",
-        digest_run_data(job.simulation),
-    ):
+    # The build has imported the classes that the checkpoint refers to.
+    checkpoint = load_checkpoint(folder / CHECKPOINT, torch.device("cpu"))
+    assert checkpoint is not None
+    stored_digest = update_data_digest(checkpoint.identity, job.simulation).data
+    if stored_digest not in ("", digest_run_data(job.simulation)):
         source = cfg.dataset.get("path") or cfg.dataset.get("repo") or "the dataset"
         raise ConfigError(f"{source} has changed, or is read differently now; restore it")
     return job, checkpoint
@@ -359,13 +341,10 @@ def create_placeholders(
     classes: int | None,
     scaling: Mapping[str, Sequence[float]] | None,
 ) -> Dataset:
-    """Return a dataset on which a run can be rebuilt without its training data.
+    """Return `count` examples of this shape, on which a run can be rebuilt without its data.
 
-    Args:
-        count: Number of examples.
-        shape: Shape of an example.
-        classes: Number of classes; None for regression.
-        scaling: The mean and std of images; None for a table.
+    `classes` is None for regression. `scaling` has the mean and std of images, and is None for a
+    table.
     """
     values = torch.arange(count * prod(shape)).sin().reshape(count, *shape)
     y = values[:, :1] if classes is None else torch.arange(count) % classes
@@ -385,15 +364,10 @@ def build_untrained_model(
     client: int = 0,
     scaling: Pixels | None = None,
 ) -> nn.Module:
-    """Build a run's model from the sizes of its data.
+    """Build a run's model from an example's shape and the number of classes or targets.
 
-    Args:
-        cfg: The run's configuration.
-        shape: The shape of an example.
-        outputs: The number of classes, or of regression targets.
-        num_tokens: The size of the vocabulary, for text.
-        client: Selects the architecture if the clients have different ones.
-        scaling: The normalization of images.
+    `num_tokens` is the size of a text's vocabulary, and `scaling` the normalization of images.
+    `client` selects the architecture if the clients have different ones.
     """
     binary = cfg.get("loss") and isinstance(build_callable("loss", cfg.loss), BinaryCrossEntropy)
     sizes: list[Any] = [shape, 1 if binary and outputs == 2 else outputs]

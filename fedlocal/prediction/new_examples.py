@@ -106,11 +106,7 @@ def read_prediction_inputs(
 ) -> PredictionInputs:
     """Read the rows or images passed to `predict`, and preprocess them as in training.
 
-    Args:
-        source: A table file, a DataFrame or dicts of rows; or paths of images or their folders.
-        preprocessing: The run's stored table or image preprocessing.
-        dataset_config: The run's `dataset_config` config, with the options for reading a table
-            file.
+    `source` is a table file, a DataFrame or dicts of rows; or paths of images or their folders.
     """
     if isinstance(preprocessing, Preparation):
         return _read_and_encode_rows(source, preprocessing, dataset_config)
@@ -185,18 +181,18 @@ def _read_image(file: Path, preprocessing: ImageReading, converts: bool) -> Tens
 def _read_and_encode_rows(
     rows: Any, preprocessing: Preparation, dataset_config: DictConfig
 ) -> PredictionInputs:
-    """Read new table rows, and encode them into model inputs with the training preprocessing.
+    """Read new table rows as the run read its file, and encode them with its preprocessing."""
+    import pandas as pd
 
-    `rows` is a file path, a DataFrame, a dict or a list of dicts. A file is read with the `header`,
-    `encoding` and `decimal` options of the run's `dataset_config` config.
-    """
     if isinstance(rows, str | Path):
         read_options = {key: dataset_config.get(key) for key in ("header", "encoding", "decimal")}
         sheet = read_table_file(
             Path(rows).expanduser(), **read_options, texts=preprocessing.text_columns
         )
     else:
-        frame = rows if hasattr(rows, "columns") else _build_frame(rows)
+        frame = rows
+        if not hasattr(rows, "columns"):
+            frame = pd.DataFrame([rows] if isinstance(rows, Mapping) else rows)
         frame = _clean_column_names_and_text(frame, preprocessing)
         sheet = preprocessing.wrap_frame(frame)
     sheet = preprocessing.adapt_sheet(sheet)
@@ -208,13 +204,6 @@ def _read_and_encode_rows(
     return PredictionInputs(
         x.split(_ROWS_PER_BATCH), (x.shape[1],), preprocessing.target.classes, tabulate
     )
-
-
-def _build_frame(rows: Any) -> Frame:
-    """Return a frame of one row, {column: value}, or of several, [{column: value}, ...]."""
-    import pandas as pd
-
-    return pd.DataFrame([rows] if isinstance(rows, Mapping) else rows)
 
 
 def _clean_column_names_and_text(frame: Frame, preprocessing: Preparation) -> Frame:
@@ -258,11 +247,7 @@ def compute_prediction_outputs(
     Class probabilities are converted to logits. If it is unknown which of the two the model
     returns, a test may perturb its parameters in place, so do not reuse the model.
 
-    Args:
-        folder: The run folder, which records the task and the kind of outputs.
-        model: The trained model.
-        inputs: The new rows or images.
-        user_scoring: The task and kind of outputs given by the user, which override those recorded.
+    `user_scoring` overrides the task and the kind of outputs that the run's `folder` records.
 
     Raises:
         ValueError: The outputs are not finite, or the task is regression although the targets are
@@ -276,11 +261,14 @@ def compute_prediction_outputs(
     outputs = torch.cat(parts)
     if not outputs.isfinite().all():
         raise ValueError(f"{folder}: the model's outputs are not finite; did the run diverge?")
-    stored = _read_stored_scoring(folder)
+
+    stored = Scoring()
+    if (record := read_scoring_record(folder)) is not None:
+        verify_checksum(folder / SCORING)
+        stored = record.scoring
+    output_kind = user_scoring.outputs or stored.outputs
     if inputs.classes is None:
-        is_logit = (
-            user_scoring.outputs or stored.outputs
-        ) == "logits" and user_scoring.task != "regression"
+        is_logit = output_kind == "logits" and user_scoring.task != "regression"
         return (outputs.sigmoid() if is_logit else outputs).numpy()
     if (user_scoring.task or stored.task) == "regression":
         raise ValueError(
@@ -289,39 +277,19 @@ def compute_prediction_outputs(
         )
     if user_scoring.outputs == "probabilities" and not is_in_unit_range(outputs):
         log.warning("scoring states probabilities, but some outputs are not between 0 and 1")
-    output_kind = (
-        user_scoring.outputs or stored.outputs or _infer_output_kind(folder, model, batch, outputs)
-    )
+    may_be_probabilities = not output_kind and len(batch) and is_in_unit_range(outputs)
+    if may_be_probabilities and (outputs.shape[1] == 1 or sums_to_one(outputs, 1)):
+        # Probabilities also stay in [0, 1] when the parameters are perturbed.
+        if are_outputs_in_unit_range(
+            compute_perturbed_outputs(model, lambda: model(batch.clone()))
+        ):
+            output_kind = "probabilities"
+            log.warning(
+                "%s does not record its scoring, and its outputs are read as probabilities because"
+                " they stay between 0 and 1; confirm with"
+                " scoring=fedlocal.Scoring(outputs='probabilities')",
+                folder,
+            )
     if output_kind == "probabilities":
         outputs = convert_to_logits(outputs.squeeze(1)).reshape(outputs.shape)
     return outputs.numpy()
-
-
-def _read_stored_scoring(folder: Path) -> Scoring:
-    """Return the task and output kind that a run recorded; an empty `Scoring` without a record."""
-    if (record := read_scoring_record(folder)) is None:
-        return Scoring()
-    verify_checksum(folder / SCORING)
-    return record.scoring
-
-
-def _infer_output_kind(folder: Path, model: nn.Module, batch: Tensor, outputs: Tensor) -> str:
-    """Infer whether the model outputs "logits" or "probabilities", if the run did not record it.
-
-    `outputs` count as probabilities if they look like them, and if the outputs on `batch` stay in
-    [0, 1] when the model's parameters are perturbed, which is done in place. A warning that names
-    the run's `folder` is then logged.
-    """
-    is_normalized = outputs.shape[1] == 1 or sums_to_one(outputs, 1)
-    if not (len(batch) and is_normalized and is_in_unit_range(outputs)):
-        return "logits"
-    if not are_outputs_in_unit_range(
-        compute_perturbed_outputs(model, lambda: model(batch.clone()))
-    ):
-        return "logits"
-    log.warning(
-        "%s does not record its scoring, and its outputs are read as probabilities because they"
-        " stay between 0 and 1; confirm with scoring=fedlocal.Scoring(outputs='probabilities')",
-        folder,
-    )
-    return "probabilities"

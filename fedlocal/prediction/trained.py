@@ -101,27 +101,22 @@ def predict(
             )
         site_summary = {"config": stored.config, "client": stored.clients[0]}
         return _predict_from_files(folder, folder, site_summary, rows, None, best, scoring)
-    _check_is_run_folder(folder)
     if (folder / SUMMARY).exists():
-        return _predict_from_files(
-            folder, folder, read_runs([folder])[0].summary, rows, client, best, scoring
+        summary = read_runs([folder])[0].summary
+        return _predict_from_files(folder, folder, summary, rows, client, best, scoring)
+    if not (folder / ORIGIN).exists():
+        if runs := find_folders_containing([folder], SUMMARY):
+            raise FileNotFoundError(
+                f"{folder} has no model, but contains runs; give one of them, such as {runs[0]}"
+            )
+        raise ValueError(
+            f"no finished run in {folder}, and no checkpoint; give the folder of a run"
         )
     with TemporaryDirectory(ignore_cleanup_errors=True) as export_dir:
         summary = export_checkpoint_for_prediction(
             folder, Path(export_dir), include_best=bool(best), uses_client=client is not None
         )
         return _predict_from_files(folder, Path(export_dir), summary, rows, client, best, scoring)
-
-
-def _check_is_run_folder(folder: Path) -> None:
-    """Raise an error unless the folder is that of a single run, finished or not."""
-    if (folder / SUMMARY).exists() or (folder / ORIGIN).exists():
-        return
-    if runs := find_folders_containing([folder], SUMMARY):
-        raise FileNotFoundError(
-            f"{folder} has no model, but contains runs; give one of them, such as {runs[0]}"
-        )
-    raise ValueError(f"no finished run in {folder}, and no checkpoint; give the folder of a run")
 
 
 def _predict_from_files(
@@ -135,22 +130,26 @@ def _predict_from_files(
 ) -> DataFrame:
     """Load a run's stored model and preprocessing, and return the predictions for new inputs.
 
-    Args:
-        folder: The run folder.
-        model_dir: The folder with the model files: `folder`, or a temporary export of an unfinished
-            run's checkpoint.
-        summary: The run's summary, with its configuration.
-        rows: The new table rows or image paths.
-        client: Index or name of the client whose personalized model is used; None for the global
-            model.
-        best: Whether to use the best round's model instead of the last. None uses the last, and
-            warns if there is a best one.
-        scoring: Overrides for the recorded task and kind of outputs; or None.
+    `model_dir` has the model files: it is `folder`, or a temporary export of an unfinished run's
+    checkpoint. See `predict` for the other arguments.
     """
     cfg = OmegaConf.create(summary["config"])
     assert isinstance(cfg, DictConfig)
     preprocessing = read_preprocessing(model_dir)
-    suffix = _choose_model_suffix(folder, summary.get("best_round"), best)
+    best_round = summary.get("best_round")
+    if best and best_round is None:
+        raise ValueError(
+            f"{folder} has no best model; leave out best=True, or run with"
+            " checkpoint.best=validation_loss to keep one"
+        )
+    if best is None and best_round is not None:
+        log.warning(
+            "%s: the model of the last round predicts; best=True uses the best model, of round %d,"
+            " and best=False silences this warning",
+            folder,
+            best_round,
+        )
+    suffix = ".best" if best else ""
     client_index = (
         None if client is None else _resolve_client_index(client, folder, model_dir, cfg.K)
     )
@@ -188,7 +187,12 @@ def _load_requested_model(
         )
     model = _load_model(path, cfg, inputs, summary.get("client", 0))
     if personal.exists() and not is_global:
-        _load_personal_state(model, folder, personal, client)
+        # Each tensor of personalized parameters or buffers has a row per client.
+        verify_checksum(personal)
+        parts: dict[str, Any] = load_file(personal)
+        if client is None:
+            raise _build_client_required_error(folder, len(next(iter(parts.values()))))
+        model.load_state_dict({name: part[client] for name, part in parts.items()}, strict=False)
     return model
 
 
@@ -198,30 +202,6 @@ def _build_client_required_error(folder: Path, client_count: int) -> ValueError:
         f"{folder}: each client has a personalized model;"
         f" give client=0 to {client_count - 1}, got None"
     )
-
-
-def _choose_model_suffix(folder: Path, best_round: int | None, use_best_round: bool | None) -> str:
-    """Return the suffix of the model files to load: ".best" if `use_best_round` is set, else "".
-
-    `best_round` is the round whose model the run kept as its best, if any. If there is one and
-    `use_best_round` is None, a warning says that the last round's model is used.
-
-    Raises:
-        ValueError: The best round is asked for, and the run kept none.
-    """
-    if use_best_round and best_round is None:
-        raise ValueError(
-            f"{folder} has no best model; leave out best=True, or run with"
-            " checkpoint.best=validation_loss to keep one"
-        )
-    if use_best_round is None and best_round is not None:
-        log.warning(
-            "%s: the model of the last round predicts; best=True uses the best model, of round %d,"
-            " and best=False silences this warning",
-            folder,
-            best_round,
-        )
-    return ".best" if use_best_round else ""
 
 
 def _load_model(path: Path, cfg: DictConfig, inputs: PredictionInputs, client: int) -> nn.Module:
@@ -248,7 +228,14 @@ def _resolve_client_index(
         ValueError: There is no such client, or an integer is ambiguous because it is also the name
             of a different client.
     """
-    names = _read_client_indices_by_name(model_dir)
+    names = dict[str, int]()
+    table = model_dir / CLIENT_SCORES
+    if table.exists():
+        verify_checksum(table)
+        with table.open(encoding="utf-8", newline="") as text:
+            names = {
+                row["name"]: int(row["client"]) for row in csv.DictReader(text) if "name" in row
+            }
     # A finished run accepts a number that is the name of an untested client.
     if isinstance(client, str) or model_dir != folder:
         stored = read_client_names(folder, client_count) or ()
@@ -271,26 +258,3 @@ def _resolve_client_index(
     raise ValueError(
         f"{folder}: there is no client {client!r}; give client=0 to {client_count - 1}{named}"
     )
-
-
-def _read_client_indices_by_name(model_dir: Path) -> dict[str, int]:
-    """Return {client name: client index} from the `clients.csv` in a folder; {} without one."""
-    table = model_dir / CLIENT_SCORES
-    if not table.exists():
-        return {}
-    verify_checksum(table)
-    with table.open(encoding="utf-8", newline="") as text:
-        return {row["name"]: int(row["client"]) for row in csv.DictReader(text) if "name" in row}
-
-
-def _load_personal_state(model: nn.Module, folder: Path, path: Path, client: int | None) -> None:
-    """Overwrite the model's personalized parameters and buffers with those of one client.
-
-    The file at `path` has a row per client in each tensor. If `client` is None, a ValueError that
-    names the run's `folder` is raised.
-    """
-    verify_checksum(path)
-    parts: dict[str, Any] = load_file(path)
-    if client is None:
-        raise _build_client_required_error(folder, len(next(iter(parts.values()))))
-    model.load_state_dict({name: part[client] for name, part in parts.items()}, strict=False)
