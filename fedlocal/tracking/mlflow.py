@@ -109,16 +109,14 @@ class MlflowTracker:
         defined = {key: float(value) for key, value in row.items() if value is not None}
         if step == self._sent + 1:
             # A crash may have left this round partly logged.
-            defined = {key: x for key, x in defined.items() if not self._has_metric(key, step)}
+            for key in [*defined]:
+                if any(one.step == step for one in self._client.get_metric_history(self._id, key)):
+                    del defined[key]
         # The round number is logged last, and so marks the round as complete.
         defined["round"] = defined.pop("round")
         timestamp_ms = int(time.time() * 1000)
         metrics = [Metric(key, value, timestamp_ms, step) for key, value in defined.items()]
         self._client.log_batch(self._id, metrics=metrics)
-
-    def _has_metric(self, key: str, step: int) -> bool:
-        """Return whether MLflow already has this metric at this step."""
-        return any(one.step == step for one in self._client.get_metric_history(self._id, key))
 
     def finish(self, summary: dict[str, Any] | None) -> None:
         """Send the summary and files, then close the run (as failed if `summary` is None)."""
@@ -180,11 +178,7 @@ def _to_valid_key(key: str) -> str:
 def _split_into_request_batches(
     values: dict[str, Any], max_value_length: int
 ) -> Iterator[list[tuple[str, str]]]:
-    """Split parameters or tags into lists of (key, text) pairs, each small enough for one request.
-
-    A list has at most `MAX_BATCH_SIZE` pairs, which is MLflow's limit. Each value is converted to a
-    string and truncated to `max_value_length` characters.
-    """
+    """Split parameters or tags into lists of (key, text) pairs that are within MLflow's limits."""
     texts = [(_to_valid_key(key), str(value)[:max_value_length]) for key, value in values.items()]
     for start in range(0, len(texts), MAX_BATCH_SIZE):
         yield texts[start : start + MAX_BATCH_SIZE]

@@ -4,6 +4,7 @@ import json
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
+from textwrap import indent
 from typing import Any, ClassVar
 
 from fedlocal.tracking.tracker import read_metrics_before_resume
@@ -36,12 +37,17 @@ class TensorBoardTracker:
             raise RuntimeError("not installed; uv pip install 'fedlocal[tensorboard]'") from error
         # A crash may have truncated the last round in the earlier event files.
         purge_step = (
-            min(read_last_tensorboard_step(folder / TENSORBOARD), resumed + 1) if resumed else 0
+            min(_read_last_tensorboard_step(folder / TENSORBOARD), resumed + 1) if resumed else 0
         )
         self._writer = SummaryWriter(str(folder / TENSORBOARD), purge_step=purge_step)
         if purge_step == 0:
-            self._writer.add_text("config", _format_as_code_block(config))
-            self._writer.file_writer.add_summary(hparams_pb(_to_hparams(config)))
+            # The indentation makes a code block in Markdown.
+            self._writer.add_text("config", indent(json.dumps(config, indent=2), "    "))
+            hparams = {
+                key: value if isinstance(value, bool | int | float | str) else str(value)
+                for key, value in flatten(config).items()
+            }
+            self._writer.file_writer.add_summary(hparams_pb(hparams))
         for row in read_metrics_before_resume(folder, resumed, config)[max(purge_step - 1, 0) :]:
             self._write_scalars(row)
 
@@ -61,20 +67,6 @@ class TensorBoardTracker:
         self._writer.close()
 
 
-def _format_as_code_block(config: dict[str, Any]) -> str:
-    """Return the configuration as JSON in an indented Markdown code block, for TensorBoard."""
-    lines = json.dumps(config, indent=2).splitlines()
-    return "\n".join(f"    {line}" for line in lines)
-
-
-def _to_hparams(config: dict[str, Any]) -> dict[str, bool | int | float | str]:
-    """Flatten the configuration to the types that TensorBoard's hyperparameter table accepts."""
-    return {
-        key: value if isinstance(value, bool | int | float | str) else str(value)
-        for key, value in flatten(config).items()
-    }
-
-
 def read_last_logged_round(folder: Path) -> int:
     """Return the highest round number in the TensorBoard event files of the run in `folder`.
 
@@ -90,7 +82,7 @@ def read_last_logged_round(folder: Path) -> int:
     return max((event.step for event in events), default=0)
 
 
-def read_last_tensorboard_step(folder: Path) -> int:
+def _read_last_tensorboard_step(folder: Path) -> int:
     """Return the step of the last complete event in a folder's newest TensorBoard event file.
 
     The step is a round number. The result is 0 if there is no such event.

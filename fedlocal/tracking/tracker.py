@@ -1,6 +1,4 @@
-"""The tracker interface, and the ids by which a resumed run continues its log at a service.
-
-Find the earlier rounds of a resumed run, and which of them the trackers have logged.
+"""The tracker interface, what trackers may receive, and how a resumed run continues its log.
 
 If a process is killed, a tracker may lack the last rounds, or have only a part of one round.
 """

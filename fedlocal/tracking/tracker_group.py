@@ -92,20 +92,12 @@ class TrackerGroup(Tracker):
                 action(service)
             except Exception as error:
                 self._services.remove(service)
-                reason = _summarize_error(error)
+                first, *others = str(error).strip().split("\n")
+                reason = first or type(error).__name__
+                if "validation error" in first and others:
+                    # Pydantic names the first invalid field and the reason in the next lines.
+                    reason = ": ".join(line.strip().partition(" [type=")[0] for line in others[:2])
                 warn(f"{service.title} is off for this run: {reason}", stacklevel=4)
-
-
-def _summarize_error(error: Exception) -> str:
-    """Return a one-line summary of a tracker's exception, for a warning.
-
-    This is the first line of the message, or the exception's class name if the message is empty.
-    For a pydantic validation error it is the first invalid field and the reason.
-    """
-    first, *others = str(error).strip().split("\n")
-    if "validation error" in first and others:
-        return ": ".join(line.strip().partition(" [type=")[0] for line in others[:2])
-    return first or type(error).__name__
 
 
 class Tracking(Callback, ResourceOwningCallback):
@@ -164,17 +156,8 @@ class StdoutTracker(Service):
     def log(self, row: dict[str, Any]) -> None:
         """Print a line if the round was evaluated."""
         if is_evaluation_due(self.evaluate, row["round"], self.rounds):
-            line = (
-                f"{_format_local_loss(row)}{format_round_metrics(row)}  {format_round_speed(row)}"
-            )
+            # An evaluation's `train_loss` is shown in place of the mean loss of the local steps.
+            is_measured = row["train_loss"] is not None or row["local_loss"] is None
+            local_loss = "" if is_measured else f"local loss {row['local_loss']:.4g}  "
+            line = f"{local_loss}{format_round_metrics(row)}  {format_round_speed(row)}"
             print(f"{ROUND}{row['round']}/{self.rounds}  {line}", flush=True)
-
-
-def _format_local_loss(metrics: dict[str, Any]) -> str:
-    """Format the clients' mean loss during their local steps, for a round's progress line.
-
-    `metrics` holds the round's metrics. The result is "" if it has no `local_loss`, or if it has a
-    `train_loss` from an evaluation, which the line shows instead.
-    """
-    measured = metrics["train_loss"] is not None or metrics["local_loss"] is None
-    return "" if measured else f"local loss {metrics['local_loss']:.4g}  "

@@ -133,7 +133,12 @@ class WandbTracker:
         self._run.define_metric(LOGGED_ROUND, hidden=True)
         save_tracker_run_id(folder, "wandb", self._run.id)
         has_steps = mode not in ("disabled", "shared")
-        sent = _find_logged_rounds(self._run, folder, has_steps) if resumed else set[int]()
+        sent = set[int]()
+        if resumed:
+            # The summary tells which rounds the server has, and the offline logs have others.
+            step = self._run.step if has_steps else 0
+            last = read_last_wandb_round(self._run.summary, LOGGED_ROUND, step)
+            sent = _read_offline_wandb_rounds(folder, self._run.id).union(range(1, last + 1))
         self._history = WandbHistoryWriter(self._run, sent, has_steps)
         self._history.shared_run.attach()
         for row in read_metrics_before_resume(folder, resumed, config):
@@ -173,11 +178,6 @@ def _choose_run_id(folder: Path, sweep: str | None, completed_rounds: int) -> st
     A resumed run normally keeps its saved id. A W&B sweep agent sets one `WANDB_RUN_ID` for a whole
     command, which may start several jobs. A single run or job 0 uses that id, and the other jobs
     append a hash of their folder to it.
-
-    Args:
-        folder: The run's output folder.
-        sweep: Name of the fedlocal sweep to which the run belongs, if any.
-        completed_rounds: Number of rounds completed before a resume; 0 for a new run.
     """
     agent_id = os.environ.get("WANDB_RUN_ID")
     saved_id = load_tracker_run_id(folder, "wandb") if completed_rounds else None
@@ -186,19 +186,6 @@ def _choose_run_id(folder: Path, sweep: str | None, completed_rounds: int) -> st
     if sweep is None or folder.parts[-2:] == (Path(sweep).name, "0"):
         return agent_id
     return f"{agent_id}-{sha256(bytes(folder.absolute())).hexdigest()[:8]}"
-
-
-def _find_logged_rounds(run: Any, folder: Path, has_step_counter: bool) -> set[int]:
-    """Return the round numbers already logged to W&B, which a resumed run must not log again.
-
-    Args:
-        run: The reopened W&B run, whose summary tells which rounds the W&B server has.
-        folder: The run's output folder. Rounds in its offline W&B logs count as logged too.
-        has_step_counter: Whether `run.step` is usable; False in W&B's "disabled" and "shared"
-            modes.
-    """
-    last = read_last_wandb_round(run.summary, LOGGED_ROUND, run.step if has_step_counter else 0)
-    return read_offline_wandb_rounds(folder, run.id).union(range(1, last + 1))
 
 
 def _filter_valid_tags(tags: list[str]) -> list[str]:
@@ -226,7 +213,7 @@ def _has_api_key(wandb: Any) -> bool:
     return bool(wandb.api.api_key)
 
 
-def read_offline_wandb_rounds(folder: Path, run_id: str) -> set[int]:
+def _read_offline_wandb_rounds(folder: Path, run_id: str) -> set[int]:
     """Return the round numbers recorded in the offline logs of W&B run `run_id` under `folder`."""
     from wandb.proto.wandb_internal_pb2 import Record  # pyright: ignore[reportAttributeAccessIssue]
 

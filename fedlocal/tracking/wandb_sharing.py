@@ -2,9 +2,7 @@
 
 W&B has one global run, but the jobs of a stacked sweep are open together, each in its own context.
 
-Share the history of a W&B run between fedlocal's rounds and the user's `wandb.log` calls.
-
-W&B has one step counter for each run. It drops a row whose step is behind the counter, and merges
+Each run has one step counter. W&B drops a row whose step is behind the counter, and merges
 a row without a step into the open one. Both writers therefore go through `WandbHistoryWriter`.
 """
 
