@@ -79,7 +79,7 @@ def write_initial_files(
     # A run that is extended must not look finished.
     for name in (SUMMARY, CHECKSUMS, ERROR):
         delete_file(folder / name)
-    record_and_compare_user_data(job, origin.config.get("dataset", {}), folder, is_single_run)
+    _record_and_compare_user_data(job, origin.config.get("dataset", {}), folder, is_single_run)
     save_origin(folder, origin)
     save_record(folder, record)
     write_atomically(folder / PARTITION, lambda path: save_npz(path, job.partition, job.labels))
@@ -208,7 +208,7 @@ def _list_predicted_groups(job: Job, is_site: bool) -> IntArray:
     return NO_GROUPS if groups is None else groups[rows]
 
 
-def record_and_compare_user_data(
+def _record_and_compare_user_data(
     job: Job, dataset_settings: Mapping[str, Any], folder: Path, is_single_run: bool
 ) -> None:
     """Record the data of a user's function, and refuse a job that got other data than its sweep.
@@ -218,7 +218,19 @@ def record_and_compare_user_data(
     if job.data_function is None:
         return
     settings = digest_json({key: one for key, one in dataset_settings.items() if key != "workers"})
-    digests = {} if is_single_run else _digest_data(job)
+    sim = job.simulation
+    # Only hashes with equal keys, such as "Tensor labels", are comparable. The model and the loss
+    # decide whether examples are collated.
+    form = type(sim.clients.x).__name__
+    if is_single_run:
+        digests = {}
+    elif job.compute_data_digest is not None:
+        digests = {form: job.compute_data_digest()}
+    else:
+        digests = {f"{form} labels": digest_array_contents(job.labels)}
+        if job.preparation is None:
+            seed = f" with seed {sim.seed}" if sim.origin.is_redrawn else ""
+            digests[f"{form} {sim.clients.x.dtype}{seed}"] = digest_array_contents(sim.clients.x)
     # A digest would leak information about private examples.
     stored = digests if job.simulation.account is None else {}
     record = {"format": FORMAT, "settings": settings, "digests": stored}
@@ -239,24 +251,6 @@ def record_and_compare_user_data(
             " each generator that its file creates, such as default_rng(0), keep its input files"
             " unchanged, and run the sweep in a new folder",
         )
-
-
-def _digest_data(job: Job) -> dict[str, str]:
-    """Return hashes of a job's data, for comparison with the other jobs of its sweep.
-
-    Each key says what was hashed, such as "Tensor labels". Only hashes with equal keys are
-    comparable.
-    """
-    sim = job.simulation
-    # The model and the loss decide whether examples are collated.
-    form = type(sim.clients.x).__name__
-    if job.compute_data_digest is not None:
-        return {form: job.compute_data_digest()}
-    digests = {f"{form} labels": digest_array_contents(job.labels)}
-    if job.preparation is None:
-        seed = f" with seed {sim.seed}" if sim.origin.is_redrawn else ""
-        digests[f"{form} {sim.clients.x.dtype}{seed}"] = digest_array_contents(sim.clients.x)
-    return digests
 
 
 def _differs_from_other_jobs(folder: Path, settings: str, digests: Mapping[str, str]) -> bool:

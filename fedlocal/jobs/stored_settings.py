@@ -217,8 +217,13 @@ def load_stored_settings(job: ComposedConfig, folder: Path) -> list[str] | None:
     lines |= {key: f"{key}={format_override_value(value)}" for key, value in loaded.items()}
     lines |= {key: f"~{key}" for key in deleted}
 
-    # The build has replaced the other values, so they are no news.
-    stated = [key for key in loaded if key not in _FITTED_HORIZONS and _is_stated(written, key)]
+    # The build has replaced the values that are not stated, so they are no news.
+    stated = []
+    for key in loaded:
+        value = written.get(key, _NONE)
+        is_open = value in (None, "auto") and is_under_any_key(key, _OPEN)
+        if not (key in _FITTED_HORIZONS or is_open or _DERIVED.search(str(value))):
+            stated.append(key)
     if news := [*(key for key in stated if written.get(key) != loaded[key]), *deleted]:
         legend = "; ~ marks a key that it does not have" * bool(deleted)
         kept = " ".join(lines[key] for key in news)
@@ -239,13 +244,6 @@ def _is_stored_value(cfg: DictConfig, key: str, value: Any) -> bool:
     return repr(present) == repr(value) or (
         present != value and is_same_setting(key, value, present)
     )
-
-
-def _is_stated(written: Mapping[str, Any], key: str) -> bool:
-    """Return whether a key has a value of its own, in contrast to one that the build derives."""
-    value = written.get(key, _NONE)
-    is_open = value in (None, "auto") and is_under_any_key(key, _OPEN)
-    return not (is_open or _DERIVED.search(str(value)))
 
 
 def _refuse_changes(run: StoredRun, job: ComposedConfig, keys: Sequence[str]) -> None:
