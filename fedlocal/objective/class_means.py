@@ -25,7 +25,7 @@ from fedlocal.slots.mixing import ClassMeans
 
 CLASS_MEANS_NAME = "class_means"
 # Scale of the sums, so large that the old means to which they are added are lost in rounding.
-CLASS_SUM_SCALE = 2.0**10
+_CLASS_SUM_SCALE = 2.0**10
 
 
 def remove_class_means(model: nn.Module) -> nn.Module:
@@ -67,7 +67,7 @@ class NearClassMeans:
         summands = torch.cat([features.detach(), torch.ones_like(features[:, :1])], 1)
         accumulator = context.parameters[CLASS_MEANS_NAME]
         collected = (
-            (accumulator.detach() - accumulator) * (CLASS_SUM_SCALE * one_hot.T @ summands)
+            (accumulator.detach() - accumulator) * (_CLASS_SUM_SCALE * one_hot.T @ summands)
         ).sum()
         loss = self.loss(output, target, *context_args)
         return loss + self.options.weight * distance.mean() + collected
@@ -78,12 +78,8 @@ def add_class_means(
 ) -> NearClassMeans:
     """Add a parameter `class_means` to a model, for the mean features (prototype) of each class.
 
-    Args:
-        model: The model, which is modified in place.
-        loss: (output, target) -> scalar; it may take a `LossContext` as its third argument.
-        options: The layer that gives the features, and the weight of the penalty.
-        inputs: Sample inputs, [b, ...], which are run to find the numbers of features and classes.
-        y: Their targets, [b].
+    The model is modified in place. It runs on the sample `inputs` [b, ...], whose targets are `y`
+    [b], to find the numbers of features and classes.
 
     Returns:
         The loss plus a penalty on the distance between features and their class's prototype.

@@ -21,7 +21,6 @@ from fedlocal.objective.checks.batch_checks import (
     list_running_statistic_names,
 )
 from fedlocal.objective.checks.dry_run import (
-    DryRun,
     make_equal_size_batch_slices,
     retry_with_smaller_batches,
     run_check_or_skip_on_oom,
@@ -145,18 +144,23 @@ def build_objective(
     examples = place_examples(clients, placed.like)
     loss = None if loss is None else place_loss(loss, placed.like)
     if task is not None and task.output is None:
-        untried = assemble_untried_objective(placed, examples, loss, steps)
+        untried = _assemble_untried_objective(placed, examples, loss, steps)
         return BuiltObjective(untried, *flatten_model(placed.model, untried.layout, placed.like))
 
     if exchanged is None and steps.augment == NoAugment():
         examples = add_safe_trimming(placed, examples, loss)
     steps.augment.check(examples.read(np.arange(1))[0])
     chosen = choose_loss(placed, examples, loss)
-    behavior = inspect_behavior(placed, chosen, batch_size, evaluation_size)
-    objective = assemble_objective(placed, chosen, behavior, steps, exchanged)
-    check_settings(objective, placed)
+    behavior = _inspect_behavior(placed, chosen, batch_size, evaluation_size)
+    objective = _assemble_objective(placed, chosen, behavior, steps, exchanged)
+    objective.check(placed.like.dtype)
+    if objective.layout.shared.held and objective.l2 and objective.clip_norm is not None:
+        raise ValueError(
+            f"l2={objective.l2:g} would include this method's base layers in the gradient that"
+            " clip_norm clips; give the strategy a weight_decay instead"
+        )
     initial, local_parts = flatten_model(placed.model, objective.layout, placed.like)
-    objective = verify_objective(objective, initial, local_parts, placed, chosen, steps.accumulate)
+    objective = _verify_objective(objective, initial, local_parts, placed, chosen, steps.accumulate)
     return BuiltObjective(objective, initial, local_parts)
 
 
@@ -176,7 +180,7 @@ def check_test_set(start: BuiltObjective, x: Tensor, y: Tensor, name: str = "tes
 
 
 @dataclass(frozen=True)
-class ModelBehavior:
+class _ModelBehavior:
     """The results of a model's dry runs.
 
     Attributes:
@@ -196,9 +200,9 @@ class ModelBehavior:
     is_separable: bool
 
 
-def inspect_behavior(
+def _inspect_behavior(
     placed: PlacedModel, chosen: ChosenLoss, batch_size: BatchSize, evaluation_size: int
-) -> ModelBehavior:
+) -> _ModelBehavior:
     """Run the model on batches of the sizes of training and evaluation, and return its behavior.
 
     Raises:
@@ -208,15 +212,9 @@ def inspect_behavior(
     task = placed.task
     clients = chosen.examples.clients
     read = chosen.examples.read
+    sizes = placed.sizes
     traits, writes, eval_modules = detect_training_side_effects(
-        model,
-        chosen.criterion,
-        clients,
-        batch_size,
-        read,
-        placed.options.buffers,
-        task,
-        placed.sizes,
+        model, chosen.criterion, clients, batch_size, read, placed.options.buffers, task, sizes
     )
     # A write may have happened in the first trial, and have had no effect in the later ones.
     check_frozen_unchanged(model, placed.frozen_checksums)
@@ -225,28 +223,22 @@ def inspect_behavior(
         "of frozen and personal layers",
         lambda size: warn_of_misleading_layer_keywords(chosen.dry_run.split(size), placed.options),
     )
-    aligned = _list_parameters_to_align(placed, chosen.dry_run, writes)
+    aligned = ()
+    if not placed.like.is_cpu and (task is not None or not has_only_builtin_layers(model)):
+        unaligned = placed.run_check(
+            "of memory alignment",
+            lambda size: find_parameters_to_align(chosen.dry_run.select(slice(size))),
+        )
+        # A write to a copy would be lost.
+        aligned = tuple(sorted({*(unaligned or ())} - {*writes.parameters}))
     if task is not None:
-        return ModelBehavior(
+        return _ModelBehavior(
             traits, writes, eval_modules, aligned, task.is_rowwise, task.is_rowwise
         )
     probes = iterate_probe_batches(clients, read, model, evaluation_size)
     verdicts = [_probe_batch_independence(model, probe, traits.random.in_eval) for probe in probes]
     is_rowwise, is_separable = map(all, zip(*verdicts, strict=True))
-    return ModelBehavior(traits, writes, eval_modules, aligned, is_rowwise, is_separable)
-
-
-def _list_parameters_to_align(
-    placed: PlacedModel, dry_run: DryRun, writes: Writes
-) -> tuple[str, ...]:
-    """Return the parameters that the device's kernels need as copies in aligned memory."""
-    if placed.like.is_cpu or (placed.task is None and has_only_builtin_layers(placed.model)):
-        return ()
-    aligned = placed.run_check(
-        "of memory alignment", lambda size: find_parameters_to_align(dry_run.select(slice(size)))
-    )
-    # A write to a copy would be lost.
-    return tuple(sorted({*(aligned or ())} - {*writes.parameters}))
+    return _ModelBehavior(traits, writes, eval_modules, aligned, is_rowwise, is_separable)
 
 
 def _probe_batch_independence(
@@ -261,23 +253,23 @@ def _probe_batch_independence(
         may run batch by batch. The second is weaker: it allows randomness and a final `squeeze()`.
     """
 
+    def copy_model() -> nn.Module:
+        return copy_model_sharing_frozen(model).eval()
+
     def probe(size: int) -> tuple[bool, bool]:
-        rowwise = not is_random and is_output_batch_independent(
-            copy_model_sharing_frozen(model).eval(), inputs[:size]
-        )
-        return rowwise, rowwise or can_evaluate_in_batches(
-            copy_model_sharing_frozen(model).eval(), inputs[:size]
-        )
+        if not is_random and is_output_batch_independent(copy_model(), inputs[:size]):
+            return True, True
+        return False, can_evaluate_in_batches(copy_model(), inputs[:size])
 
     return run_check_or_skip_on_oom(
         ROWWISE_SUBJECT, probe, len(inputs), least=2, fallback=(not is_random, True)
     )
 
 
-def assemble_objective(
+def _assemble_objective(
     placed: PlacedModel,
     chosen: ChosenLoss,
-    behavior: ModelBehavior,
+    behavior: _ModelBehavior,
     steps: StepOptions,
     exchanged: ClassMeans | None,
 ) -> Objective:
@@ -323,7 +315,7 @@ def assemble_objective(
     )
 
 
-def assemble_untried_objective(
+def _assemble_untried_objective(
     placed: PlacedModel, examples: Examples, loss: Any, steps: StepOptions
 ) -> Objective:
     """Return the objective of a model that cannot be called, as on a server without examples."""
@@ -347,17 +339,7 @@ def assemble_untried_objective(
     return objective.with_loss(loss)
 
 
-def check_settings(objective: Objective, placed: PlacedModel) -> None:
-    """Raise ValueError if the objective's settings do not fit together, or do not fit the dtype."""
-    objective.check(placed.like.dtype)
-    if objective.layout.shared.held and objective.l2 and objective.clip_norm is not None:
-        raise ValueError(
-            f"l2={objective.l2:g} would include this method's base layers in the gradient that"
-            " clip_norm clips; give the strategy a weight_decay instead"
-        )
-
-
-def verify_objective(
+def _verify_objective(
     objective: Objective,
     initial: Tensor,
     local_parts: LocalParts,
@@ -377,43 +359,27 @@ def verify_objective(
     inputs, _ = trim_trailing_padding(objective.trimming, objective.x[rows], objective.y[rows])
     if placed.task is None:
         objective = ensure_stateless_evaluation(objective, initial, local_parts, inputs)
+
+    def check_gradients(batch_size: int) -> None:
+        covered = rows[: placed.sizes.covered]
+        for batch in make_equal_size_batch_slices(len(covered), batch_size):
+            check_gradient_matches_backward(objective, initial, local_parts, covered[batch])
+
+    def check_accumulation(batch_size: int) -> None:
+        # Examples of different clients may have no common collation.
+        select = select_evenly_spaced_examples if objective.task is None else select_diverse_batch
+        selected = torch.from_numpy(select(chosen.examples.clients, batch_size))
+        check_gradient_accumulation(objective, initial, local_parts, selected.to(initial.device))
+
     with restore_attributes_on_exit(placed.model) if objective.writes.attributes else nullcontext():
-        placed.run_check(
-            "that all parameters get their gradients",
-            partial(
-                _check_gradients, objective, initial, local_parts, rows[: placed.sizes.covered]
-            ),
-        )
+        placed.run_check("that all parameters get their gradients", check_gradients)
     if state := exclude_torchmetrics_paths(placed.model, objective.writes.attributes):
         refuse_stateful_attribute(state[0])
     if accumulate > 1:
         objective = replace(objective, accumulate=accumulate)
-        check = partial(
-            _check_accumulation, objective, initial, local_parts, chosen.examples.clients
+        run_check_or_skip_on_oom(
+            ACCUMULATION_CHECK, check_accumulation, len(chosen.sample), least=2
         )
-        run_check_or_skip_on_oom(ACCUMULATION_CHECK, check, len(chosen.sample), least=2)
     if objective.in_context is None:
         return objective
     return inspect_context_loss(objective, initial, local_parts, chosen.dry_run, placed.sizes)
-
-
-def _check_gradients(
-    objective: Objective, initial: Tensor, local_parts: LocalParts, rows: Tensor, batch_size: int
-) -> None:
-    """Compare the gradient with that of a plain `backward()` on some rows, batch by batch."""
-    for batch in make_equal_size_batch_slices(len(rows), batch_size):
-        check_gradient_matches_backward(objective, initial, local_parts, rows[batch])
-
-
-def _check_accumulation(
-    objective: Objective,
-    initial: Tensor,
-    local_parts: LocalParts,
-    clients: Clients,
-    batch_size: int,
-) -> None:
-    """Raise ValueError if gradient accumulation changes the gradient of a sample training batch."""
-    # Examples of different clients may have no common collation.
-    select = select_evenly_spaced_examples if objective.task is None else select_diverse_batch
-    rows = torch.from_numpy(select(clients, batch_size))
-    check_gradient_accumulation(objective, initial, local_parts, rows.to(initial.device))

@@ -15,9 +15,9 @@ from fedlocal.objective.loss_context import LossContext
 from fedlocal.utils.checks import check_number
 
 # Logit of a class that a softmax leaves out. Infinity would make gradients NaN.
-MASKED_LOGIT = -1e9
+_MASKED_LOGIT = -1e9
 # Count of a class that a client lacks, which removes it from the softmax.
-ABSENT_CLASS_COUNT = 1e-8
+_ABSENT_CLASS_COUNT = 1e-8
 
 
 class InContext(Classes, ABC):
@@ -139,7 +139,7 @@ class FedNTD(InContext):
         is_true = (classes.unsqueeze(-1) == class_ids).movedim(-1, 1)
 
         def compute_log_probs(logits: Tensor) -> Tensor:
-            return F.log_softmax((logits / self.temperature).masked_fill(is_true, MASKED_LOGIT), 1)
+            return F.log_softmax((logits / self.temperature).masked_fill(is_true, _MASKED_LOGIT), 1)
 
         received = compute_log_probs(received_scores)
         local = compute_log_probs(scores)
@@ -248,7 +248,7 @@ class FedLC(Calibrated):
         return arguments | super().settings()
 
     def calibrated(self, logits: Tensor, counts: Tensor) -> Tensor:
-        clamped = counts.clamp(min=ABSENT_CLASS_COUNT)
+        clamped = counts.clamp(min=_ABSENT_CLASS_COUNT)
         if self.logit_adjustment:
             return logits + self.tau * (clamped / counts.sum()).log()
         return logits - self.tau * clamped.pow(-0.25)

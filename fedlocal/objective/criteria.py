@@ -171,61 +171,6 @@ class BinaryCrossEntropy(Elementwise):
             )
 
 
-def suggest_shape_fix(output: Tensor, target: Tensor) -> str:
-    """Return advice on how to make the shapes of output and target equal."""
-    if output.shape == (*target.shape, 1):
-        return "; give the target a last dimension of 1: y.unsqueeze(-1)"
-    if target.shape == (*output.shape, 1):
-        return "; give both the same shape: output.unsqueeze(-1) or y.squeeze(-1)"
-    if output.shape == (len(target), 1, *target.shape[1:]):
-        return "; give the masks a channel: y.unsqueeze(1)"
-    return "; the model must give one number for each element of the target"
-
-
-def place_loss(loss: Any, like: Tensor) -> Any:
-    """Validate a loss, and return it ready for the device and dtype of `like`.
-
-    A loss that is an `nn.Module` is copied and moved. Any other callable is returned unchanged.
-
-    Raises:
-        ValueError: The loss is a class, is not callable, or has trainable parameters.
-    """
-    if isinstance(loss, type):
-        raise ValueError(
-            f"loss is the class {loss.__name__}, which has not been instantiated; write"
-            f" {loss.__name__}(...)"
-        )
-    if not callable(loss):
-        raise ValueError(
-            f"loss must be a function (output, target) -> mean over the batch, got {loss!r}; for"
-            " example fedlocal.MSE()"
-        )
-    if isinstance(loss, nn.Module) and any(p.requires_grad for p in loss.parameters()):
-        raise ValueError(
-            f"the loss {type(loss).__name__} has parameters, which a run would not train; make them"
-            " buffers, or parts of the model"
-        )
-    if not isinstance(loss, nn.Module):
-        return loss
-    placed = disable_hub_kernels(deepcopy(loss)).to(like.device, like.dtype)
-    # A loss may keep values of its last batch, which must not enter the run's digest.
-    for module in (one for one in placed.modules() if not isinstance(one, Criterion)):
-        vars(module)[INITIAL_ATTRIBUTES] = dict(vars(module))
-    return placed
-
-
-def unwrap_partial(loss: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    """Return the function inside of a `functools.partial`, or the loss itself."""
-    return getattr(loss, "func", loss)
-
-
-def get_ignore_index(loss: Callable[..., Tensor]) -> int | None:
-    """Return the target that a loss leaves out: its `ignore_index`, or None."""
-    bound = getattr(loss, "keywords", {})
-    value = bound.get("ignore_index", getattr(loss, "ignore_index", None))
-    return value if isinstance(value, int) else None
-
-
 class Classes(Criterion, ABC):
     """Base class of classification losses, which compare class scores with class indices.
 
@@ -295,10 +240,14 @@ class Classes(Criterion, ABC):
         fits = {-1: shape[:-1] == target_shape, 1: (*shape[:1], *shape[2:]) == tuple(target_shape)}
         candidates = [dim for dim in fits if fits[dim] and self.class_dim in (None, dim)]
         if target.is_floating_point() or output.dim() < 2 or not candidates:
+            advice = ""
+            if target_shape == shape:
+                advice = "for one-hot rows pass the class index: y.argmax(-1); "
+            elif any(fits.values()) and target.is_floating_point():
+                advice = "for classes pass y.long(); "
             raise self.refusal(
                 "needs class indices of the output's shape without its class dimension, got output"
-                f" {list(shape)} and target {target.dtype} {list(target_shape)};"
-                f" {_suggest_target_fix(output, target)}use"
+                f" {list(shape)} and target {target.dtype} {list(target_shape)}; {advice}use"
                 " loss=mse or loss=bce for targets that are numbers"
             )
         if len(candidates) > 1 and output.dim() > 2:
@@ -404,7 +353,11 @@ class CrossEntropy(Classes):
             for block in iterate_target_blocks(targets):
                 counted = block[block != self.ignore_index].reshape(-1)
                 counts += torch.bincount(counted, minlength=classes)
-            self.weights = _compute_balanced_weights(counts).to(output.device, output.dtype)
+            total = int(counts.sum())
+            present = int((counts > 0).sum())
+            counts = to_float64(counts)
+            weights = torch.where(counts > 0, total / (max(present, 1) * counts), 1.0)
+            self.weights = weights.to(output.device, output.dtype)
         if self.weights is not None and len(self.weights) != classes:
             raise self.refusal(
                 f"has {len(self.weights)} class_weights, and the model has {classes} outputs; give"
@@ -430,17 +383,59 @@ class NLL(Classes):
             )
 
 
-def _suggest_target_fix(output: Tensor, target: Tensor) -> str:
-    """Return error message advice on converting one-hot or float targets to class indices.
+def place_loss(loss: Any, like: Tensor) -> Any:
+    """Validate a loss, and return it ready for the device and dtype of `like`.
 
-    The result is "" if the shapes of `output` and `target` suggest neither case.
+    A loss that is an `nn.Module` is copied and moved. Any other callable is returned unchanged.
+
+    Raises:
+        ValueError: The loss is a class, is not callable, or has trainable parameters.
     """
-    shape = output.shape
-    target_shape = target.shape
-    if target_shape == shape:
-        return "for one-hot rows pass the class index: y.argmax(-1); "
-    has_index_shape = target_shape in (shape[:-1], (*shape[:1], *shape[2:]))
-    return "for classes pass y.long(); " if has_index_shape and target.is_floating_point() else ""
+    if isinstance(loss, type):
+        raise ValueError(
+            f"loss is the class {loss.__name__}, which has not been instantiated; write"
+            f" {loss.__name__}(...)"
+        )
+    if not callable(loss):
+        raise ValueError(
+            f"loss must be a function (output, target) -> mean over the batch, got {loss!r}; for"
+            " example fedlocal.MSE()"
+        )
+    if isinstance(loss, nn.Module) and any(p.requires_grad for p in loss.parameters()):
+        raise ValueError(
+            f"the loss {type(loss).__name__} has parameters, which a run would not train; make them"
+            " buffers, or parts of the model"
+        )
+    if not isinstance(loss, nn.Module):
+        return loss
+    placed = disable_hub_kernels(deepcopy(loss)).to(like.device, like.dtype)
+    # A loss may keep values of its last batch, which must not enter the run's digest.
+    for module in (one for one in placed.modules() if not isinstance(one, Criterion)):
+        vars(module)[INITIAL_ATTRIBUTES] = dict(vars(module))
+    return placed
+
+
+def unwrap_partial(loss: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Return the function inside of a `functools.partial`, or the loss itself."""
+    return getattr(loss, "func", loss)
+
+
+def get_ignore_index(loss: Callable[..., Tensor]) -> int | None:
+    """Return the target that a loss leaves out: its `ignore_index`, or None."""
+    bound = getattr(loss, "keywords", {})
+    value = bound.get("ignore_index", getattr(loss, "ignore_index", None))
+    return value if isinstance(value, int) else None
+
+
+def suggest_shape_fix(output: Tensor, target: Tensor) -> str:
+    """Return advice on how to make the shapes of output and target equal."""
+    if output.shape == (*target.shape, 1):
+        return "; give the target a last dimension of 1: y.unsqueeze(-1)"
+    if target.shape == (*output.shape, 1):
+        return "; give both the same shape: output.unsqueeze(-1) or y.squeeze(-1)"
+    if output.shape == (len(target), 1, *target.shape[1:]):
+        return "; give the masks a channel: y.unsqueeze(1)"
+    return "; the model must give one number for each element of the target"
 
 
 def _parse_class_weights(class_weights: Sequence[float] | str | None) -> Tensor | None:
@@ -457,11 +452,3 @@ def _parse_class_weights(class_weights: Sequence[float] | str | None) -> Tensor 
             f"class_weights must be finite, not negative and not all 0, got {list(class_weights)}"
         )
     return weights
-
-
-def _compute_balanced_weights(counts: Tensor) -> Tensor:
-    """Return class weights [C] inversely proportional to the counts; 1 for absent classes."""
-    total = int(counts.sum())
-    present = int((counts > 0).sum())
-    counts = to_float64(counts)
-    return torch.where(counts > 0, total / (max(present, 1) * counts), 1.0)

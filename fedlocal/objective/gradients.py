@@ -1,4 +1,4 @@
-"""Types of a gradient function: the batch that it takes and the gradient that it returns."""
+"""The batch that a gradient function takes, the gradient that it returns, and its clipping."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -41,14 +41,13 @@ class Batch(NamedTuple):
         active: False for a dummy step that only pads a client's number of steps, []; () if all
             steps are real.
         draws: Random augmentation parameters of each example, [B, n]; () without augmentation. If
-            padded sequences are trimmed, it may hold the positions to keep (`trimming.py`). For
+            padded sequences are trimmed, it may hold the positions to keep (`Trimming`). For
             streamed inputs, a last column seeds the transforms (`data/lazy/inputs.py`).
         key: Seed of the model's random numbers, such as dropout masks, []; () if it draws none.
         shared: True if the step trains only the shared parameters, False if it trains only the
             personal parameters, []; () if it trains both.
-        drawn: Actual and expected size of a batch whose size is random, [2], and any second
-            key of its noise. The batch consists of
-            the first entries of `indices`. () for other batches.
+        drawn: Actual and expected size of a batch whose size is random, [2], and any second key of
+            its noise. The batch consists of the first entries of `indices`. () for other batches.
         known: The received and previous parameters and the label counts (`ClientContext`), for a
             loss that takes a `LossContext`; () for other losses.
     """
@@ -133,26 +132,18 @@ def is_torch_func_wrapped(tensor: Tensor) -> bool:
 
 
 def add_l2_gradient(grad: StepGradient, l2: float, point: Point) -> StepGradient:
-    """Return `grad` plus the gradient of the L2 penalty, which is `l2` times the parameters.
-
-    `point` is the pair of the shared and the personal parameter vectors.
-    """
+    """Return `grad` plus the gradient of the L2 penalty, which is `l2` times the parameters."""
     shared, personal = tree_map(lambda g, at: g + l2 * at, (grad.shared, grad.personal), point)
     return grad._replace(shared=shared, personal=personal)
 
 
-def clip_joint_norm(grad: StepGradient, max_norm: float) -> dict[str, Tree]:
-    """Clip the shared and the personal gradient so that their joint norm is at most `max_norm`.
-
-    Returns:
-        The clipped gradients under the keys "shared" and, if there are personal parameters,
-        "personal".
-    """
+def clip_joint_norm(grad: StepGradient, max_norm: float) -> StepGradient:
+    """Clip the shared and the personal gradient so that their joint norm is at most `max_norm`."""
     if is_absent(grad.personal):
-        return {"shared": clip_to_norm(grad.shared, max_norm)}
+        return grad._replace(shared=clip_to_norm(grad.shared, max_norm))
     whole = clip_to_norm(torch.cat([grad.shared, grad.personal]), max_norm)
     shared, personal = whole.split([len(grad.shared), len(grad.personal)])
-    return {"shared": shared, "personal": personal}
+    return grad._replace(shared=shared, personal=personal)
 
 
 def clip_to_norm(grad: Tensor, norm: float) -> Tensor:

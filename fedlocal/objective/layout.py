@@ -1,4 +1,4 @@
-"""Map a model's named tensors to their positions in flat vectors."""
+"""Map a model's named tensors to their positions in flat vectors, and select them by pattern."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -84,11 +84,8 @@ class ModelTensors:
     def restore(self, before: list[Tensor]) -> None:
         """Restore a snapshot; a buffer that `forward` has resized keeps its new size."""
         for (_, store, key), tensor in zip(self._places, before, strict=True):
-            if (
-                (new := store.get(key)) is None
-                or new is tensor
-                or not is_buffer_resized(tensor, new)
-            ):
+            new = store.get(key)
+            if new is None or new is tensor or not is_buffer_resized(tensor, new):
                 store[key] = tensor
 
     def assign(self, named: Mapping[str, Tensor]) -> None:
@@ -111,26 +108,11 @@ def is_buffer_resized(before: Tensor, after: Tensor) -> bool:
     return before.numel() not in (1, after.numel())
 
 
-def _select_last_layer(model: nn.Module) -> list[str]:
-    """Return the parameter names of the last registered module that has parameters."""
-    return _group_parameter_names_by_module(model)[-1]
-
-
-def _select_all_but_last_layer(model: nn.Module) -> list[str]:
-    """Return the names of all parameters except those of the last layer."""
-    return [name for names in _group_parameter_names_by_module(model)[:-1] for name in names]
-
-
-def _select_norm_layers(model: nn.Module) -> list[str]:
-    """Return the parameter names of the BatchNorm, LayerNorm and GroupNorm layers."""
-    return [name for names in _group_parameter_names_by_module(model, NORMS) for name in names]
-
-
 # Keywords that select parameters in any model. A parameter or module of that name has priority.
 LAYER_KEYWORDS: dict[str, Callable[[nn.Module], list[str]]] = {
-    "last_layer": _select_last_layer,
-    "first_layers": _select_all_but_last_layer,
-    "norm_layers": _select_norm_layers,
+    "last_layer": lambda model: _group_parameter_names_by_module(model)[-1],
+    "first_layers": lambda model: [*chain(*_group_parameter_names_by_module(model)[:-1])],
+    "norm_layers": lambda model: [*chain(*_group_parameter_names_by_module(model, NORMS))],
 }
 
 
@@ -159,14 +141,8 @@ def match_parameter_names(
 ) -> list[str]:
     """Return the parameter names that match a glob pattern, or lie in a module that matches one.
 
-    The result keeps the order of `names`.
-
-    Args:
-        setting_name: The name of the setting that holds the patterns, such as "frozen", for error
-            messages.
-        patterns: The glob patterns.
-        names: The parameter names to select from.
-        model: If given, a pattern may also be "last_layer", "first_layers" or "norm_layers".
+    The result keeps the order of `names`. `setting_name`, such as "frozen", is for error messages.
+    With a `model`, a pattern may also be one of the `LAYER_KEYWORDS`.
 
     >>> parameter_names = ["body.0.weight", "head.weight", "head.bias"]
     >>> match_parameter_names("frozen", ["body", "head.b*"], parameter_names)
@@ -190,8 +166,8 @@ def match_parameter_names(
         matches = match_pattern(pattern, names)
         if not matches and model is not None and pattern in LAYER_KEYWORDS:
             matches = {*LAYER_KEYWORDS[pattern](model)}
-        if not matches and pattern in LAYER_KEYWORDS and model is not None:
-            raise ValueError(f"{setting_name}={pattern}: the model has no such layer")
+            if not matches:
+                raise ValueError(f"{setting_name}={pattern}: the model has no such layer")
         if not matches:
             suggestions = get_close_matches(pattern, names, n=3, cutoff=0.3) or names[:3]
             raise ValueError(

@@ -1,13 +1,9 @@
 """The context that a loss may read in a local step, besides the output and the target.
 
-A loss that asks for it (`context_argument.py`) receives a `LossContext` in local steps, and None in
-evaluations, which have no client.
-
-Detect whether a loss has an argument for a `LossContext`.
-
-The context is the third argument: either a required argument named `context`, or an argument of any
-name that is annotated as `LossContext`. An optional `context` without that annotation is an
-ordinary setting of the user's loss.
+A loss that asks for it receives a `LossContext` in local steps, and None in evaluations, which have
+no client. The context is the third argument: either a required argument named `context`, or an
+argument of any name that is annotated as `LossContext`. An optional `context` without that
+annotation is an ordinary setting of the user's loss.
 """
 
 import re
@@ -15,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property, partial
 from inspect import Parameter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -33,7 +29,7 @@ log = get_logger(__name__)
 # (output [B, ...], target [B, ...], context) -> scalar.
 ContextLoss = Callable[[Tensor, Tensor, "LossContext | None"], Tensor]
 
-POSITIONAL_KINDS = Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
+_POSITIONAL_KINDS = Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
 
 
 class ClientContext(NamedTuple):
@@ -290,23 +286,24 @@ def bind_trial_context(
     """Bind a stand-in `LossContext` to a loss, so that the loss can be tested before training.
 
     The returned function takes (output, target). In its context, the global and the previous model
-    both return the detached output and features of the current model.
-
-    Args:
-        loss: Loss with an argument `context`.
-        known: The client's received and previous parameters, and its label counts.
-        layers: Layers recorded in the model's last call, from `record_layers`.
-        parameters: Trained parameters by name, without gradients.
+    both return the detached output and features of the current model. `layers` is the result of
+    `record_layers`, and `parameters` holds the trained parameters by name, without gradients.
     """
+
+    def detach(value: Any) -> Any:
+        return value.detach() if isinstance(value, Tensor) else value
 
     def in_context(output: Tensor, target: Tensor) -> Tensor:
         result = ForwardPass(output, layers)
-        if getattr(loss, "trains_features", False) and torch.is_grad_enabled():
-            _check_features_trainable(result, loss)
-        detached = {
-            name: one._replace(
-                input=_detach_if_tensor(one.input), output=_detach_if_tensor(one.output)
+        needs_gradient = getattr(loss, "trains_features", False) and torch.is_grad_enabled()
+        if needs_gradient and not result.features(cast(Any, loss).layer).requires_grad:
+            raise ValueError(
+                f"loss {type(loss).__name__} trains the model's features, but these depend on no"
+                " trained parameter: the features of a one-layer model are its inputs; use a deeper"
+                " model, or name a later layer"
             )
+        detached = {
+            name: one._replace(input=detach(one.input), output=detach(one.output))
             for name, one in layers.items()
         }
         other = OtherModel(parameters, lambda: ForwardPass(output.detach(), detached))
@@ -315,30 +312,8 @@ def bind_trial_context(
     return in_context
 
 
-def _check_features_trainable(forward_pass: ForwardPass, loss: Any) -> None:
-    """Raise ValueError if the features that a loss such as MOON regularizes have no gradient.
-
-    `loss.layer` selects the features in `forward_pass`. If they depend on no trained parameter, the
-    regularization would have no effect.
-    """
-    if not forward_pass.features(loss.layer).requires_grad:
-        raise ValueError(
-            f"loss {type(loss).__name__} trains the model's features, but these depend on no"
-            " trained parameter: the features of a one-layer model are its inputs; use a deeper"
-            " model, or name a later layer"
-        )
-
-
-def _detach_if_tensor(value: Any) -> Any:
-    """Return a tensor detached from the autograd graph, and any other value unchanged."""
-    return value.detach() if isinstance(value, Tensor) else value
-
-
 def takes_context(loss: Callable[..., Tensor]) -> bool:
     """Return whether a loss has an argument for a `LossContext`.
-
-    That third argument gives a loss access to features, the global model and label counts. It must
-    be annotated as `LossContext`, or be named `context` and have no default.
 
     >>> takes_context(lambda output, target, context: output.mean())
     True
@@ -360,17 +335,10 @@ def drop_context_argument(loss: Callable[..., Tensor]) -> Callable[[Tensor, Tens
 
 
 def warn_of_unannotated_context(loss: Callable[..., Tensor]) -> None:
-    """Warn if a loss has an optional argument `context` that will not get the `LossContext`.
-
-    An optional argument needs the annotation `LossContext`; otherwise it counts as an ordinary
-    setting of the user's loss.
-    """
+    """Warn if a loss has an optional argument `context` that will not get the `LossContext`."""
     argument = _get_signature_parameters(loss).get("context")
-    if (
-        argument is not None
-        and argument.kind in POSITIONAL_KINDS
-        and _find_context_argument(loss) is None
-    ):
+    is_positional = argument is not None and argument.kind in _POSITIONAL_KINDS
+    if is_positional and _find_context_argument(loss) is None:
         log.warning(
             "loss %s: its optional argument context is treated as an ordinary setting; annotate"
             " the argument as LossContext to receive the client's context",
@@ -392,7 +360,7 @@ def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
             that is not a context.
     """
     arguments = [*_get_signature_parameters(loss).values()]
-    third = next((each for each in arguments[2:3] if each.kind in POSITIONAL_KINDS), None)
+    third = next((each for each in arguments[2:3] if each.kind in _POSITIONAL_KINDS), None)
     for other in arguments:
         if other is not third and _has_context_annotation(other):
             raise ValueError(
@@ -402,13 +370,11 @@ def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
     if third is None or _has_context_annotation(third):
         return third
     required = [
-        each.default is Parameter.empty for each in arguments if each.kind in POSITIONAL_KINDS
+        each.default is Parameter.empty for each in arguments if each.kind in _POSITIONAL_KINDS
     ]
     if third.name == "context":
         is_context = required[2] or third.annotation in (Any, "Any")
-        if is_context or _takes_context_in_class_hierarchy(loss):
-            return third
-        return None
+        return third if is_context or _takes_context_in_class_hierarchy(loss) else None
     if sum(required) == 3 and not isinstance(loss, nn.Module):
         raise ValueError(
             f"the loss {get_loss_name(loss)} needs a third argument {third.name}; name it"

@@ -1,7 +1,7 @@
 """Basic losses as batch means, written to work under nested `torch.vmap`.
 
 Control flow depends on shapes only, never on values. Losses with settings are the modules of
-`fedlocal.objective.criteria`, `class_criteria` and `context_criteria`.
+`fedlocal.objective.criteria` and `context_criteria`.
 """
 
 from collections.abc import Callable

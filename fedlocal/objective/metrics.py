@@ -30,7 +30,7 @@ from fedlocal.utils.checks import check_integer
 from fedlocal.utils.machine.device import to_float64
 
 # scikit-learn refuses infinite scores; scores are clamped to this magnitude.
-MAX_SCORE = 1e300
+_MAX_SCORE = 1e300
 _MACRO_ADVICE = "use macro_precision, macro_recall or macro_f1"
 NO_TARGET_REASON = "it needs a target that the loss does not ignore"
 
@@ -144,9 +144,8 @@ class Evaluated(NamedTuple):
                 "it compares classes, but the targets are not classes under this loss; for"
                 " regression use mse, mae or r2, and for classes give scoring.task"
             )
-        if not compute_valid_label_mask(
-            convert_targets_to_labels(self.outputs, self.targets, self.rule), self.rule
-        ).any():
+        labels = convert_targets_to_labels(self.outputs, self.targets, self.rule)
+        if not compute_valid_label_mask(labels, self.rule).any():
             raise Undefined(NO_TARGET_REASON)
         return self.rule
 
@@ -201,7 +200,16 @@ class CountedMetric(Metric):
     """Base class of metrics that need only the counts of each class, or of each label."""
 
     def of(self, evaluated: Evaluated) -> float:
-        return self.score_counts(_count_classes(evaluated))
+        if (labels := evaluated.each_label()) is not None:
+            # Multi-label data count the positives of each label.
+            masks = [(true == 1, predicted == 1) for true, predicted, _ in labels]
+            rows = [(true.sum(), found.sum(), (true & found).sum()) for true, found in masks]
+            return self.score_counts(ClassCounts(*np.array(rows).T))
+        axis = evaluated.require_rule().axis
+        classes = 2 if axis is None else evaluated.outputs.shape[axis]
+        # The negative class may have the label -1.
+        true, predicted = (one.clip(0) for one in evaluated.classes())
+        return self.score_counts(count_predictions(true, predicted, classes))
 
     @abstractmethod
     def score_counts(self, counts: ClassCounts) -> float:
@@ -298,8 +306,13 @@ class MacroF1(Metric):
         else:
             true, predicted = evaluated.classes()
             pairs = [(true == c, predicted == c) for c in np.union1d(true, predicted)]
-        scores = [_compute_f1(*pair) if np.any(pair) else self.absent for pair in pairs]
-        scores = [score for score in scores if score is not None]
+        scores = list[float]()
+        for is_true, is_predicted in pairs:
+            total = int(is_true.sum()) + int(is_predicted.sum())
+            if total:
+                scores.append(2 * int((is_true & is_predicted).sum()) / total)
+            elif self.absent is not None:
+                scores.append(self.absent)
         if not scores:
             raise Undefined("no label occurs or is predicted")
         return float(np.mean(scores))
@@ -340,7 +353,7 @@ class AUROC(Metric):
                     f"it needs both values of every label, but label {constant[0]} has only one"
                     " value"
                 )
-            ranked = [(true, scores.clip(-MAX_SCORE, MAX_SCORE)) for true, _, scores in labels]
+            ranked = [(true, scores.clip(-_MAX_SCORE, _MAX_SCORE)) for true, _, scores in labels]
             return float(np.mean([roc_auc_score(*pair) for pair in ranked]))
         scores, true = evaluated.scores()
         classes = 2 if scores.ndim == 1 else scores.shape[1]
@@ -355,12 +368,11 @@ class AUROC(Metric):
             scores = convert_to_logits(to_float64(scores))
         if classes == 2:
             ranked = scores if scores.ndim == 1 else scores[:, 1] - scores[:, 0]
-            ranked = to_float64(ranked).clamp(-MAX_SCORE, MAX_SCORE)
+            ranked = to_float64(ranked).clamp(-_MAX_SCORE, _MAX_SCORE)
             return float(cast(float, roc_auc_score(true.cpu().numpy(), ranked.cpu().numpy())))
         probabilities = torch.softmax(to_float64(scores), 1).cpu().numpy()
-        return float(
-            cast(float, roc_auc_score(true.cpu().numpy(), probabilities, multi_class="ovr"))
-        )
+        area = roc_auc_score(true.cpu().numpy(), probabilities, multi_class="ovr")
+        return float(cast(float, area))
 
 
 @dataclass(frozen=True)
@@ -444,19 +456,6 @@ def is_in_top_k(scores: Tensor, labels: Tensor, k: int) -> Tensor:
     return (scores.topk(k, dim=1).indices == labels.unsqueeze(1)).any(1)
 
 
-def _count_classes(evaluated: Evaluated) -> ClassCounts:
-    """Count the elements of each class, or the positives of each label of multi-label data."""
-    if (labels := evaluated.each_label()) is not None:
-        masks = [(true == 1, predicted == 1) for true, predicted, _ in labels]
-        rows = [(true.sum(), found.sum(), (true & found).sum()) for true, found in masks]
-        return ClassCounts(*np.array(rows).T)
-    axis = evaluated.require_rule().axis
-    classes = 2 if axis is None else evaluated.outputs.shape[axis]
-    # The negative class may have the label -1.
-    true, predicted = (one.clip(0) for one in evaluated.classes())
-    return count_predictions(true, predicted, classes)
-
-
 def count_predictions(true: np.ndarray, predicted: np.ndarray, num_classes: int) -> ClassCounts:
     """Count true and predicted class indices, [m] each, by class."""
     groups = true, predicted, true[true == predicted]
@@ -471,20 +470,7 @@ def _average_over_classes(counts: ClassCounts, totals: np.ndarray) -> float:
     return float(np.mean((counts.correct / totals.clip(1))[is_present]))
 
 
-def _compute_f1(true_mask: np.ndarray, predicted_mask: np.ndarray) -> float:
-    """Compute one class's F1 score from boolean masks of its true and its predicted examples.
-
-    At least one entry of either mask must be true.
-    """
-    return (
-        2
-        * int((true_mask & predicted_mask).sum())
-        / (int(true_mask.sum()) + int(predicted_mask.sum()))
-    )
-
-
 def _compute_balanced_accuracy(true_labels: np.ndarray, predicted_labels: np.ndarray) -> float:
-    """Compute the mean recall over the classes that occur in the labels `true_labels`."""
-    return float(
-        np.mean([np.mean(predicted_labels[true_labels == c] == c) for c in np.unique(true_labels)])
-    )
+    """Compute the mean recall over the classes that occur in `true_labels`."""
+    recalls = [np.mean(predicted_labels[true_labels == c] == c) for c in np.unique(true_labels)]
+    return float(np.mean(recalls))

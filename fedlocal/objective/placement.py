@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -71,7 +70,7 @@ log = get_logger(__name__)
 _SLOW_TO_CHECK = 200_000_000
 
 # Fewest copies of the trained parameters that a run holds; most runs hold 20 to 40.
-MIN_MODEL_COPIES = 6
+_MIN_MODEL_COPIES = 6
 
 
 @dataclass(frozen=True)
@@ -169,7 +168,8 @@ def place_examples(clients: Clients, like: Tensor) -> Examples:
 def flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tensor, LocalParts]:
     """Flatten a model's tensors into vectors with the dtype of `like`.
 
-    Where possible, the model's shared parameters become views of the returned vector.
+    Where possible, the model's shared parameters become views of the returned vector, to save
+    memory.
 
     Returns:
         The vector of the parameters that clients exchange, and the vectors of the personal
@@ -181,7 +181,14 @@ def flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tenso
         layout.buffers.flat(named, like) if layout.buffers.names else (),
     )
     initial = layout.shared.flat(named, like)
-    rebind_parameters_as_views(model, layout.shared, initial)
+    # A GPU's kernels may need aligned weights, and a custom `train()` may write to parameters.
+    if initial.is_cpu and not has_custom_train_method(model):
+        parameters = dict(model.named_parameters())
+        for name, view in layout.shared.named(initial).items():
+            one = parameters[name]
+            is_plain = type(one) is nn.Parameter
+            if is_plain and (one.dtype, one.stride()) == (view.dtype, view.stride()):
+                one.data = view
     return initial, local_parts
 
 
@@ -212,9 +219,9 @@ def copy_model_for_training(
     check_parameter_values(model)
     adapted = () if adapters is None else adapters.prepare(model)
     trained = (one for one in model.parameters() if one.requires_grad and one.is_cpu)
-    check_model_fits_in_memory(sum(one.nbytes for one in trained), MIN_MODEL_COPIES)
+    check_model_fits_in_memory(sum(one.nbytes for one in trained), _MIN_MODEL_COPIES)
     model = copy_with_separate_parameters(model)
-    check_eval_keeps_frozen_weights(model)
+    _check_eval_keeps_frozen_weights(model)
     # A model's own `train()` may freeze further parameters.
     frozen = [one for one in model.parameters() if not one.requires_grad]
     model.train()
@@ -223,6 +230,34 @@ def copy_model_for_training(
     if copies_frozen and not any(True for _ in list_upcast_parameters(model)):
         clone_shared_frozen_parameters(model, original)
     return model, adapted
+
+
+@torch.no_grad()
+def _check_eval_keeps_frozen_weights(model: nn.Module) -> None:
+    """Raise ValueError if switching a model to eval mode changes a frozen parameter.
+
+    This happens when a layer merges LoRA weights in `eval()`. All copies of the model share the
+    frozen parameters, so the change would corrupt their results.
+    """
+    if not has_custom_train_method(model) or not (
+        frozen := find_shareable_frozen_parameters(model)
+    ):
+        return
+    trial = copy_sharing_frozen(model)
+    copies = find_shareable_frozen_parameters(trial)
+    with FrozenParameterGuard(trial) as barrier:
+        trial.train()
+        for parameter in (one for one in trial.parameters() if one.requires_grad):
+            # Untrained adapters are zero, so merging them would change nothing.
+            parameter += 0.02
+        trial.eval()
+    for name, parameter in frozen.items():
+        is_replaced = copies[name].data_ptr() != parameter.data_ptr()
+        if name in barrier.changed or (is_replaced and not torch.equal(copies[name], parameter)):
+            raise ValueError(
+                f"the model's eval() changes the frozen parameter {name}, so its scores would be"
+                " wrong; turn that off, as merge_weights=False does for the layers of loralib"
+            )
 
 
 @dataclass(frozen=True)
@@ -263,8 +298,13 @@ def choose_loss(placed: PlacedModel, examples: Examples, loss: Any) -> ChosenLos
     if placed.task is None:
         sample = np.arange(min(len(examples.x), sizes.forward))
         first_run = DryRun(placed.model, cross_entropy, *examples.read(sample))
-        compute = partial(_compute_sample_output, first_run)
-        output = retry_with_smaller_batches(compute, len(sample), sizes.least)
+
+        def compute_output(size: int) -> Tensor:
+            model = copy_model_sharing_frozen(placed.model).eval()
+            with torch.no_grad():
+                return replace(first_run, model=model).select(slice(size)).compute_output()
+
+        output = retry_with_smaller_batches(compute_output, len(sample), sizes.least)
         if loss is None:
             loss = choose_default_loss(output, examples.y)
             if loss is squared_error and examples.y.dim() == 1:
@@ -281,54 +321,3 @@ def choose_loss(placed: PlacedModel, examples: Examples, loss: Any) -> ChosenLos
         with torch.no_grad():
             check_all_targets(criterion, dry_run, examples.y, output)
     return ChosenLoss(loss, criterion, examples, sample, dry_run.select(slice(sizes.covered)))
-
-
-def _compute_sample_output(dry_run: DryRun, size: int) -> Tensor:
-    """Compute the eval-mode output of a copy of the model on the first `size` examples."""
-    model = copy_model_sharing_frozen(dry_run.model).eval()
-    with torch.no_grad():
-        return replace(dry_run, model=model).select(slice(size)).compute_output()
-
-
-def rebind_parameters_as_views(model: nn.Module, spec: ParamSpec, flat_parameters: Tensor) -> None:
-    """Turn a model's parameters into views of the flat vector `flat_parameters`, to save memory.
-
-    `flat_parameters` [P] must hold the parameters' values in the layout `spec`. Nothing changes if
-    `flat_parameters` is not on the CPU, or if a layer overrides `train()`.
-    """
-    # A GPU's kernels may need aligned weights, and a custom `train()` may write to parameters.
-    if not flat_parameters.is_cpu or has_custom_train_method(model):
-        return
-    parameters = dict(model.named_parameters())
-    for name, view in spec.named(flat_parameters).items():
-        one = parameters[name]
-        if type(one) is nn.Parameter and (one.dtype, one.stride()) == (view.dtype, view.stride()):
-            one.data = view
-
-
-@torch.no_grad()
-def check_eval_keeps_frozen_weights(model: nn.Module) -> None:
-    """Raise ValueError if switching a model to eval mode changes a frozen parameter.
-
-    This happens when a layer merges LoRA weights in `eval()`. All copies of the model share the
-    frozen parameters, so the change would corrupt their results.
-    """
-    if not has_custom_train_method(model) or not (
-        frozen := find_shareable_frozen_parameters(model)
-    ):
-        return
-    trial = copy_sharing_frozen(model)
-    copies = find_shareable_frozen_parameters(trial)
-    with FrozenParameterGuard(trial) as barrier:
-        trial.train()
-        for parameter in (one for one in trial.parameters() if one.requires_grad):
-            # Untrained adapters are zero, so merging them would change nothing.
-            parameter += 0.02
-        trial.eval()
-    for name, parameter in frozen.items():
-        is_replaced = copies[name].data_ptr() != parameter.data_ptr()
-        if name in barrier.changed or (is_replaced and not torch.equal(copies[name], parameter)):
-            raise ValueError(
-                f"the model's eval() changes the frozen parameter {name}, so its scores would be"
-                " wrong; turn that off, as merge_weights=False does for the layers of loralib"
-            )

@@ -1,4 +1,4 @@
-"""Mixed precision of local steps, and the full precision that comparisons use."""
+"""Mixed precision of local steps, and the full precision that losses and comparisons use."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
@@ -156,20 +156,15 @@ def call_in_at_least_float32(function: Callable[..., Any], output: Tensor, *othe
             computed.
     """
     try:
-        return _call_with_upcast_arguments(function, output, *others)
+        if (widened := widen_to_float32(output)) is output:
+            return function(output, *others)
+        arguments = [*map(widen_to_float32, others)]
+        with _WideningMode():
+            return function(widened, *arguments)
     except Exception as error:
         if others and is_precomputed_loss(output, others[0]):
             raise HookError(MIXED_RESULTS_MESSAGE) from error
         raise
-
-
-def _call_with_upcast_arguments(function: Callable[..., Any], output: Tensor, *others: Any) -> Any:
-    """Call a function; if `output` has fewer than 32 bits, upcast the arguments to float32."""
-    if (widened := widen_to_float32(output)) is output:
-        return function(output, *others)
-    arguments = [*map(widen_to_float32, others)]
-    with _WideningMode():
-        return function(widened, *arguments)
 
 
 class _WideningMode(TorchFunctionMode):
@@ -189,7 +184,5 @@ class _WideningMode(TorchFunctionMode):
         is_cast = name in ("to", "type_as")
         if is_in_place or "out" in kwargs or is_cast or torch.float32 not in dtypes:
             return func(*args, **kwargs)
-        return func(
-            *map(widen_to_float32, args),
-            **{key: widen_to_float32(one) for key, one in kwargs.items()},
-        )
+        keywords = {key: widen_to_float32(one) for key, one in kwargs.items()}
+        return func(*map(widen_to_float32, args), **keywords)

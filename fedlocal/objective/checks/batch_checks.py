@@ -1,4 +1,4 @@
-"""Dry runs of a model and its loss on the clients' batches and on a test set."""
+"""Dry runs of a model and its loss on the clients' batches and a test set; the default loss."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -65,7 +65,7 @@ _UNKNOWN_TRAITS = ModelTraits(
     changed=(), random=Randomness(in_train=True, in_eval=True), unkeyed="forward"
 )
 
-# Largest change of a parameter or buffer in the check.
+# Largest change of a parameter or buffer in `ensure_stateless_evaluation`.
 _PERTURBATION = 0.02
 
 
@@ -81,15 +81,9 @@ def detect_training_side_effects(
 ) -> tuple[ModelTraits, Writes, tuple[str, ...]]:
     """Run the model on training batches to detect its randomness and the state that it changes.
 
-    Args:
-        model: The run's model, which is put into train mode.
-        loss: (output, targets) -> scalar.
-        clients: The clients, whose largest and smallest batches are tried.
-        batch_size: The batch size of local steps.
-        read_examples: Maps example indices to the model's inputs and the targets.
-        buffer_mode: The run's setting; "frozen" keeps modules that change buffers in eval mode.
-        task: Calls the model on a batch of any structure; None calls `model(inputs)`.
-        trial_sizes: The batch sizes for these test calls.
+    The clients' largest and smallest batches are tried. `read_examples` maps example indices to the
+    model's inputs and the targets. The model is put into train mode; with `buffer_mode` "frozen",
+    modules that change buffers stay in eval mode.
 
     Returns:
         The model's use of random numbers and its changing buffers; all buffers, parameters and
@@ -107,11 +101,17 @@ def detect_training_side_effects(
     )
     eval_modules = ()
 
+    def detect_side_effects(size: int) -> tuple[ModelTraits, Writes]:
+        traits = _detect_traits_over_batches(dry_run, size)
+        found = [find_model_state_writes(one, traits.changed) for one in dry_run.split(size)]
+        writes = merge_model_state_writes(found, model)
+        return traits._replace(changed=writes.buffers), writes
+
     def try_model() -> tuple[ModelTraits, Writes]:
         statistics = list_running_statistic_names(set_train_mode(model, eval_modules))
         return run_check_or_skip_on_oom(
             "of the model's state and random numbers; clients train eagerly, one at a time",
-            partial(_detect_side_effects, dry_run),
+            detect_side_effects,
             trial_sizes.gradient,
             trial_sizes.least,
             fallback=(
@@ -132,12 +132,8 @@ def detect_training_side_effects(
     if len(present) and batch_sizes.min() < len(rows):
         smallest = present[batch_sizes.argmin()]
         rows = select_first_examples(clients, smallest, int(batch_sizes.min()))
-        small = DryRun(
-            set_train_mode(model, eval_modules),
-            loss,
-            *read_examples(rows[: trial_sizes.gradient]),
-            task,
-        )
+        set_train_mode(model, eval_modules)
+        small = DryRun(model, loss, *read_examples(rows[: trial_sizes.gradient]), task)
         run_check_or_skip_on_oom(
             "of the smallest batch",
             lambda size: _check_smallest_batch(small.select(slice(size)), smallest),
@@ -153,19 +149,6 @@ def list_running_statistic_names(model: nn.Module) -> tuple[str, ...]:
         name: model.get_submodule(name.rpartition(".")[0]) for name, _ in model.named_buffers()
     }
     return tuple(n for n, one in owners.items() if isinstance(one, BATCH_NORMS) and one.training)
-
-
-def _detect_side_effects(dry_run: DryRun, batch_size: int) -> tuple[ModelTraits, Writes]:
-    """Run a model on the examples of `dry_run`, in batches, to detect its side effects.
-
-    Returns:
-        The model's use of random numbers and its changing buffers, and a detailed record of the
-        buffers, parameters and attributes that it modifies.
-    """
-    traits = _detect_traits_over_batches(dry_run, batch_size)
-    found = [find_model_state_writes(one, traits.changed) for one in dry_run.split(batch_size)]
-    writes = merge_model_state_writes(found, dry_run.model)
-    return traits._replace(changed=writes.buffers), writes
 
 
 def _detect_traits_over_batches(dry_run: DryRun, batch_size: int) -> ModelTraits:
@@ -202,10 +185,7 @@ def _detect_traits_on_one_batch(dry_run: DryRun) -> ModelTraits:
 
 
 def _check_smallest_batch(dry_run: DryRun, client_id: int) -> None:
-    """Raise ValueError if the model or the loss fails on the run's smallest batch.
-
-    `dry_run` holds that batch, and `client_id` is the id of its client, for the error message.
-    """
+    """Raise ValueError if the model or the loss fails on `dry_run`, the run's smallest batch."""
     try:
         replace(dry_run, model=copy_model_sharing_frozen(dry_run.model)).run_model_and_loss()
     except ValueError as error:
@@ -237,19 +217,9 @@ def inspect_context_loss(
     dry_run: DryRun,
     sizes: DryRunBatchSizes,
 ) -> Objective:
-    """Test a loss that takes a `LossContext`, and detect whether it draws random numbers.
+    """Test a loss that takes a `LossContext`; return the objective with that loss's randomness.
 
-    The context gives losses such as MOON access to features and to the global model.
-
-    Args:
-        objective: The model, the loss and the training examples.
-        x: The initial parameters that clients exchange, flattened, [P].
-        local_parts: The initial personal (never exchanged) parameters and the buffers.
-        dry_run: The model and the examples to test with.
-        sizes: The batch sizes for the test calls.
-
-    Returns:
-        A copy of the objective that also records the random numbers drawn by this loss.
+    `x` holds the initial shared parameters, [P].
 
     Raises:
         ValueError: The loss fails, or is not reproducible.
@@ -274,42 +244,61 @@ def inspect_context_loss(
     return replace(objective, random=random, unkeyed=unkeyed)
 
 
+@torch.no_grad()
+def ensure_stateless_evaluation(
+    objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor
+) -> Objective:
+    """Return an objective whose outputs in eval mode do not depend on earlier calls.
+
+    A copy of the model is called on `inputs` [B, ...], first with the initial values `x` [P] and
+    `local_parts`, then with perturbed values. Unless the second output equals that of a fresh copy
+    bit for bit, the result copies the model for each evaluation, which costs only time. The
+    objective's eval-mode model must not have been called yet.
+    """
+    if has_only_builtin_layers(objective.evaluated):
+        return objective
+    key = torch.tensor(TRIAL_SEED, device=x.device) if objective.random.in_eval else ()
+    x, local_parts = tree_map(torch.clone, (x, local_parts))
+    used = replace(objective, evaluated=copy_model_sharing_parameters(objective.evaluated))
+    generator = torch.Generator().manual_seed(TRIAL_SEED)
+    # The changed parameters may be invalid for the model.
+    with suppress(Exception):
+        used.output(x, local_parts, inputs, key)
+        for vector in leaves((x, local_parts)):
+            # `data` keeps the address and the version, by which a cache may identify a tensor.
+            noise = draw_probe_noise(vector, generator, is_uniform=True).abs_()
+            vector.data.add_(noise, alpha=_PERTURBATION)
+        again = used.output(x, local_parts, inputs, key)
+        fresh = replace(objective, caches_in_eval=True).output(x, local_parts, inputs, key)
+        if torch.equal(again, fresh):
+            return objective
+    return replace(objective, caches_in_eval=True)
+
+
 def check_evaluation_examples(objective: Objective, x: Tensor, y: Tensor, set_name: str) -> None:
     """Raise ValueError if the model or the loss does not accept an evaluation dataset.
 
     All targets `y` are validated, and the loss is computed on the first few inputs of `x`.
     `set_name`, such as "test", identifies the dataset in messages.
     """
+
+    def try_loss(count: int) -> None:
+        loss = objective.loss
+        model = copy_model_sharing_frozen(objective.evaluated)
+        first = trim_trailing_padding(objective.trimming, objective.normalise(x[:count]), y[:count])
+        dry_run = DryRun(model, loss, *first)
+        try:
+            with torch.no_grad():
+                # Use a copy: balanced class weights must stay those of the training examples.
+                fitted = deepcopy(loss) if isinstance(loss, Criterion) else loss
+                check_all_targets(fitted, dry_run, y)
+            dry_run.run_model_and_loss(needs_gradients=False)
+        except ValueError as error:
+            raise_if_out_of_memory(error)
+            raise ValueError(f"{set_name}: {error}") from error.__cause__
+
     count = choose_num_dry_run_examples(objective.accumulate, objective.evaluated)
-    run_check_or_skip_on_oom(
-        f"of the set {set_name}",
-        partial(_try_loss_on_evaluation_set, objective, x, y, set_name),
-        count,
-        least=2,
-    )
-
-
-def _try_loss_on_evaluation_set(
-    objective: Objective, x: Tensor, y: Tensor, name: str, count: int
-) -> None:
-    """Validate an evaluation set's targets `y`, and try the loss on its first `count` examples.
-
-    Raises:
-        ValueError: The model or the loss rejects the data; the message starts with the set's
-            `name`.
-    """
-    loss = objective.loss
-    model = copy_model_sharing_frozen(objective.evaluated)
-    first = trim_trailing_padding(objective.trimming, objective.normalise(x[:count]), y[:count])
-    dry_run = DryRun(model, loss, *first)
-    try:
-        with torch.no_grad():
-            # Use a copy: balanced class weights must stay those of the training examples.
-            check_all_targets(deepcopy(loss) if isinstance(loss, Criterion) else loss, dry_run, y)
-        dry_run.run_model_and_loss(needs_gradients=False)
-    except ValueError as error:
-        raise_if_out_of_memory(error)
-        raise ValueError(f"{name}: {error}") from error.__cause__
+    run_check_or_skip_on_oom(f"of the set {set_name}", try_loss, count, least=2)
 
 
 def check_all_targets(
@@ -331,9 +320,8 @@ def check_all_targets(
     length = dry_run.targets.shape[1]
     context = targets.shape[1]
     for first in range(0, context, length):
-        check_targets_for_known_loss(
-            loss, output, targets.narrow(1, min(first, context - length), length)
-        )
+        window = targets.narrow(1, min(first, context - length), length)
+        check_targets_for_known_loss(loss, output, window)
 
 
 def check_targets_for_known_loss(loss: Loss, output: Tensor, targets: Tensor) -> None:
@@ -342,19 +330,14 @@ def check_targets_for_known_loss(loss: Loss, output: Tensor, targets: Tensor) ->
     Only fedlocal's `Criterion` modules and `cross_entropy`, and torch's cross-entropy and NLL
     losses, are checked. A `Criterion` is also fitted to the targets, for balanced class weights.
     """
+    functions = (F.cross_entropy, F.nll_loss)
     if isinstance(loss, Criterion):
         loss.fit(output, targets)
     elif loss is cross_entropy:
         check_class_index_targets(output.shape, targets)
-    elif _is_torch_class_loss(loss):
+    elif isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) or unwrap_partial(loss) in functions:
         ignored = get_ignore_index(loss)
         check_torch_class_targets(output.shape, targets, -100 if ignored is None else ignored)
-
-
-def _is_torch_class_loss(loss: Loss) -> bool:
-    """Return whether the loss is torch's cross-entropy or NLL loss, as a module or a function."""
-    functions = (F.cross_entropy, F.nll_loss)
-    return isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) or unwrap_partial(loss) in functions
 
 
 def choose_default_loss(output: Tensor | None, targets: Tensor | None) -> Loss:
@@ -402,54 +385,3 @@ def compute_squared_error(output: Tensor, target: Tensor) -> Tensor:
 def _to_column_vector(values: Tensor) -> Tensor:
     """Reshape a scalar or a vector to [n, 1]; return other tensors unchanged."""
     return values.reshape(-1, 1) if values.dim() < 2 else values
-
-
-def ensure_stateless_evaluation(
-    objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor
-) -> Objective:
-    """Return an objective whose outputs in eval mode do not depend on earlier calls.
-
-    If a test call shows that the model keeps state between calls, the result copies the model for
-    each evaluation. Otherwise `objective` itself is returned.
-
-    Args:
-        objective: The model with its loss and data. Its eval-mode model must not have been called
-            yet.
-        x: The initial shared parameters as a flat vector, [P].
-        local_parts: The initial personal parameters and buffers.
-        inputs: Some examples in the format of `objective.x`, [B, ...].
-    """
-    if has_only_builtin_layers(objective.evaluated) or _is_stateless_in_eval_mode(
-        objective, x, local_parts, inputs
-    ):
-        return objective
-    return replace(objective, caches_in_eval=True)
-
-
-@torch.no_grad()
-def _is_stateless_in_eval_mode(
-    objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor
-) -> bool:
-    """Test whether a model's output in eval mode is unaffected by earlier calls.
-
-    A copy of the model is called on `inputs`, first with the shared parameters `x` and the personal
-    parameters and buffers `local_parts`, then with perturbed values. The second output must equal
-    that of a fresh copy bit for bit. If a call raises, the result is False: treating a model as
-    stateful costs only time.
-    """
-    key = torch.tensor(TRIAL_SEED, device=x.device) if objective.random.in_eval else ()
-    x, local_parts = tree_map(torch.clone, (x, local_parts))
-    used = replace(objective, evaluated=copy_model_sharing_parameters(objective.evaluated))
-    generator = torch.Generator().manual_seed(TRIAL_SEED)
-    try:
-        used.output(x, local_parts, inputs, key)
-        for vector in leaves((x, local_parts)):
-            # `data` keeps the address and the version, by which a cache may identify a tensor.
-            noise = draw_probe_noise(vector, generator, is_uniform=True).abs_()
-            vector.data.add_(noise, alpha=_PERTURBATION)
-        again = used.output(x, local_parts, inputs, key)
-        fresh = replace(objective, caches_in_eval=True).output(x, local_parts, inputs, key)
-        return torch.equal(again, fresh)
-    except Exception:
-        # The changed parameters may be invalid for the model.
-        return False

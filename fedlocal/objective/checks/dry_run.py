@@ -1,4 +1,4 @@
-"""Call a user's model and loss on one batch, and report a failure in one line."""
+"""Call a user's model and loss on one batch, report failures, and retry when out of memory."""
 
 import gc
 import re
@@ -34,11 +34,11 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # torch's error message for an image whose number of channels does not match the layer.
-CHANNEL_ERROR_PATTERN = re.compile(r"to have (\d+) channels, but got")
+_CHANNEL_ERROR_PATTERN = re.compile(r"to have (\d+) channels, but got")
 # A dtype of 16 bits in torch's error messages.
-HALF_DTYPE_PATTERN = re.compile(r"BFloat16|Half")
+_HALF_DTYPE_PATTERN = re.compile(r"BFloat16|Half")
 # Beginning of torch's warning that a loss broadcasts its output and target.
-BROADCAST_WARNING = "Using a target size"
+_BROADCAST_WARNING = "Using a target size"
 # Random key of the dry runs. Any value will do: equal keys must give equal results.
 TRIAL_SEED = 20_261_128
 
@@ -125,12 +125,8 @@ class DryRun:
         forward = self.task and self.task.forward
         with translate_user_errors(f"the model fails on {about}", self._suggest_model_fix, forward):
             output, targets = call_model(self.task, self.model, batch)
-        if not self.task:
-            output = self._check_output(output)
-        return output, targets
-
-    def _check_output(self, output: Any) -> Tensor:
-        """Return the output; raise ValueError unless it is a tensor with one row per example."""
+        if self.task:
+            return output, targets
         if not isinstance(output, Tensor):
             raise ValueError(
                 f"the model returns a {type(output).__name__}, but the loss needs one tensor;"
@@ -144,10 +140,9 @@ class DryRun:
                 advice = "; squeeze() drops that dimension of a single example: use squeeze(1)"
             raise ValueError(
                 f"the model's output for {len(self.inputs)} examples has the shape"
-                f" {list(output.shape)}; its first dimension must be that of the batch"
-                f"{advice}"
+                f" {list(output.shape)}; its first dimension must be that of the batch{advice}"
             )
-        return output
+        return output, targets
 
     def _suggest_model_fix(self, reason: str) -> str:
         """Return advice for the model's error message `reason`; "" if there is none."""
@@ -158,7 +153,7 @@ class DryRun:
             )
         if "1D CPU int64 tensor" in reason:
             return "; all tensors of a batch are on the run's device: pass lengths.cpu()"
-        if HALF_DTYPE_PATTERN.search(reason) and any(
+        if _HALF_DTYPE_PATTERN.search(reason) and any(
             p.element_size() == 2 for p in self.model.parameters()
         ):
             return "; to compute in float32 with frozen parameters of 16 bits, set frozen_dtype"
@@ -172,7 +167,7 @@ class DryRun:
             if re.search("long|float|double|dtype|int64", reason, re.IGNORECASE):
                 return "; if the model takes numbers and not tokens, pass x.float()"
             return ""
-        channels = CHANNEL_ERROR_PATTERN.search(reason)
+        channels = _CHANNEL_ERROR_PATTERN.search(reason)
         if channels and self.inputs.dim() == 4 and self.inputs.shape[-1] == int(channels[1]):
             return "; if the channels are the last dimension, pass x.permute(0, 3, 1, 2)"
         if channels and channels[1] == "1" and self.inputs.shape[-3:-2] == (3,):
@@ -183,17 +178,15 @@ class DryRun:
         """Compute the loss; raise a one-line ValueError if it fails or is not a real scalar."""
         shapes = f"output {list(output.shape)} and targets {list(targets.shape)}"
         about = f"the loss fails on {shapes} ({targets.dtype})"
-        failing = translate_user_errors(
-            about, partial(_suggest_loss_fix, self.loss, output, targets)
-        )
+        suggest_fix = partial(_suggest_loss_fix, self.loss, output, targets)
         try:
-            with failing, warnings.catch_warnings():
+            with translate_user_errors(about, suggest_fix), warnings.catch_warnings():
                 # For shapes [n, 1] and [n], torch only warns, and computes n x n differences.
-                warnings.filterwarnings("error", message=BROADCAST_WARNING)
+                warnings.filterwarnings("error", message=_BROADCAST_WARNING)
                 value = call_in_at_least_float32(self.loss, output, targets.clone())
         except ValueError as error:
             cause = error.__cause__
-            if isinstance(cause, UserWarning) and str(cause).startswith(BROADCAST_WARNING):
+            if isinstance(cause, UserWarning) and str(cause).startswith(_BROADCAST_WARNING):
                 raise ValueError(_describe_shape_mismatch(output, targets)) from error
             is_builtin = isinstance(self.loss, Criterion) or self.loss is squared_error
             if isinstance(cause, ValueError) and is_builtin:

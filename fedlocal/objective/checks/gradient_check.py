@@ -2,11 +2,15 @@
 
 The objective swaps the parameters in the attributes of the model's modules. If `forward` reads a
 parameter in another way, such as through a Python list or another stored reference, that parameter
-would silently keep its initial value.
+would silently keep its initial value. Gradient accumulation needs a loss that is a mean, and a
+model that treats each example independently.
+
+The checks take the initial shared parameters `x` [P], the initial personal parameters and buffers
+`local_parts`, and the indices [B] of the examples on which they compare gradients. They compute the
+gradients at randomly perturbed parameters.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -49,17 +53,17 @@ from fedlocal.objective.steps.micro_batches import (
 )
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.rng import draw_probe_noise, use_global_seed
-from fedlocal.vectors.trees import Tree, is_present, leaves, load_flat_vector, tree_map
+from fedlocal.vectors.trees import is_present, leaves, load_flat_vector, tree_map
 
 log = get_logger(__name__)
 
 # Standard deviations of the parameter noise, tried in turn, since large noise may overflow.
-PERTURBATIONS = (0.1, 0.01, 0.001)
+_PERTURBATIONS = (0.1, 0.01, 0.001)
 
 # Standard deviation of the noise added to the parameters: initially all outputs may be equal.
-PERTURBATION = 0.02
+_PERTURBATION = 0.02
 ACCUMULATION_CHECK = "that accumulate gives the gradient of the whole batch"
-NOT_A_MEAN_REASON = (
+_NOT_A_MEAN_REASON = (
     "the loss is not a mean over the targets that are not ignored, or the model mixes examples in"
     " train mode"
 )
@@ -69,29 +73,23 @@ NOT_A_MEAN_REASON = (
 def check_gradient_matches_backward(
     objective: Objective, x: Tensor, local_parts: LocalParts, example_indices: Tensor
 ) -> None:
-    """Raise ValueError if fedlocal's gradient differs from a plain `backward()` on a model copy.
-
-    fedlocal substitutes a client's parameters in the modules' attributes, which goes wrong if
-    `forward` reads a parameter in another way, such as through a Python list. Both gradients are
-    computed at randomly perturbed parameters.
-
-    Args:
-        objective: Model, loss and examples.
-        x: The initial parameters that clients exchange, flattened, [P].
-        local_parts: The initial personal parameters and buffers.
-        example_indices: Indices of the examples on which the gradients are compared, [B].
-    """
+    """Raise ValueError if fedlocal's gradient differs from a plain `backward()` on a model copy."""
     objective = replace(objective, precision="full", l2=0.0)
     key = torch.tensor(TRIAL_SEED, device=x.device) if objective.random.in_train else ()
-    for noise_std in PERTURBATIONS:
+    batch = Batch(example_indices, key=key)
+    for noise_std in _PERTURBATIONS:
         generator = torch.Generator().manual_seed(TRIAL_SEED)
         perturbed = draw_probe_noise(x, generator).mul_(noise_std).add_(x)
         personal = local_parts.personal
         if is_present(personal):
             personal = personal + noise_std * draw_probe_noise(personal, generator)
         parts = LocalParts(personal, local_parts.buffers)
-        with _translate_in_place_error():
-            gradient = objective.gradient(perturbed, parts, Batch(example_indices, key=key))
+        try:
+            gradient = objective.gradient(perturbed, parts, batch)
+        except RuntimeError as error:
+            if "modified inplace" not in str(error):
+                raise
+            raise ValueError(f"forward writes to a parameter{IN_PLACE_ADVICE}") from error
         if is_present(parts.buffers) and gradient.buffers.shape != parts.buffers.shape:
             raise ValueError(
                 "forward changes the size of one of the buffers"
@@ -100,7 +98,7 @@ def check_gradient_matches_backward(
         model = _copy_model_with_values(objective, perturbed, parts)
         # Free memory early: a site's memory use peaks in this check.
         del perturbed
-        expected = _compute_reference_gradients(objective, model, example_indices, key)
+        expected = _compute_reference_gradients(objective, model, batch)
         del model
         actual = objective.layout.shared.named(gradient.shared)
         if is_present(personal):
@@ -118,14 +116,9 @@ def check_gradient_matches_backward(
     epsilon = torch.finfo(x.dtype).eps
     if max(errors.values(), default=0.0) > epsilon**0.5 * scale:
         del gradient, expected, actual, grads
-        epsilon = max(
-            epsilon,
-            _find_gradient_machine_epsilon(
-                objective, x, local_parts, Batch(example_indices, key=key)
-            ),
-        )
-    for name, error in errors.items():
-        if error > epsilon**0.5 * scale:
+        epsilon = max(epsilon, _find_gradient_machine_epsilon(objective, x, local_parts, batch))
+    for name, difference in errors.items():
+        if difference > epsilon**0.5 * scale:
             raise ValueError(
                 f"the gradient for {name} is not the one that backward() gives: forward reads this"
                 " parameter without going through its module's attribute, for example by a Python"
@@ -136,18 +129,10 @@ def check_gradient_matches_backward(
 def _find_gradient_machine_epsilon(
     objective: Objective, x: Tensor, parts: LocalParts, batch: Batch
 ) -> float:
-    """Return the machine epsilon that sets the tolerance for comparing gradients on `batch`.
+    """Return the machine epsilon of the coarsest dtype used in computing the gradient on `batch`.
 
-    Args:
-        objective: The model, the loss and the training examples.
-        x: The flat shared parameters at which the gradient is computed, [P].
-        parts: The personal parameters and the buffers.
-        batch: The batch.
-
-    Returns:
-        The epsilon of the coarsest dtype used in computing the gradient. It is 0 instead if the
-        model bypasses `x` and `parts` and reads one of its original parameters, because a 16-bit
-        tolerance could hide that error.
+    It is 0 instead if the model bypasses `x` and `parts` and reads one of its original parameters,
+    because a 16-bit tolerance could hide that error.
     """
     replaced = {find_storage(one) for one in objective.model.parameters() if one.requires_grad}
     # The model's own parameters may be views of x.
@@ -159,22 +144,8 @@ def _find_gradient_machine_epsilon(
     return record_numeric_precision(compute).epsilon if replaced.isdisjoint(accesses.read) else 0.0
 
 
-@contextmanager
-def _translate_in_place_error() -> Iterator[None]:
-    """Turn torch's error about an in-place write to a parameter into a clear ValueError."""
-    try:
-        yield
-    except RuntimeError as error:
-        if "modified inplace" not in str(error):
-            raise
-        raise ValueError(f"forward writes to a parameter{IN_PLACE_ADVICE}") from error
-
-
 def _copy_model_with_values(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
-    """Return a copy of the objective's model, loaded with values from flat vectors.
-
-    `x` holds the shared parameters, [P], and `parts` the personal parameters and the buffers.
-    """
+    """Return a copy of the objective's model, loaded with values from flat vectors."""
     model = copy_model_sharing_frozen(objective.model)
     layout = objective.layout
     load_flat_vector(model, x, layout.shared)
@@ -185,23 +156,16 @@ def _copy_model_with_values(objective: Objective, x: Tensor, parts: LocalParts) 
 
 
 def _compute_reference_gradients(
-    objective: Objective, model: nn.Module, example_indices: Tensor, rng_key: Tree
+    objective: Objective, model: nn.Module, batch: Batch
 ) -> dict[str, Tensor]:
-    """Compute each trained parameter's gradient, by name, with a plain `loss.backward()`.
-
-    Args:
-        objective: Provides the loss and the training examples.
-        model: A copy of the objective's model, whose `.grad` attributes are filled.
-        example_indices: Indices of the batch's examples, [B].
-        rng_key: Seed of the model's random numbers, such as dropout masks; () if it draws none.
-    """
+    """Compute each trained parameter's gradient, by name, with `loss.backward()` on a copy."""
     layout = objective.layout
-    inputs, targets = objective.examples(Batch(example_indices))
-    with torch.enable_grad(), objective.drawn_from(rng_key, inputs):
-        loss = call_in_at_least_float32(
-            objective.loss,
-            *call_model(objective.task, model, assemble_model_batch(inputs, targets)),
-        )
+    inputs, targets = objective.examples(Batch(batch.indices))
+    with torch.enable_grad(), objective.drawn_from(batch.key, inputs):
+        output, targets = call_model(objective.task, model, assemble_model_batch(inputs, targets))
+        loss = call_in_at_least_float32(objective.loss, output, targets)
+        # Free the output before the backward pass.
+        del output
         if loss.requires_grad:
             loss.backward()
     trained = {*layout.shared.names, *layout.personal.names} - layout.shared.held
@@ -219,22 +183,16 @@ def check_gradient_accumulation(
 
     A model that draws random numbers, as in dropout, gets a warning, since its micro-batches draw
     other numbers than the whole batch would.
-
-    Args:
-        objective: Model, loss and examples.
-        x: The initial parameters that clients exchange, flattened, [P].
-        local_parts: The initial personal parameters and buffers.
-        example_indices: Indices of the examples on which the gradients are compared, [B].
     """
     parts = objective.accumulate
     if reason := explain_inexact_accumulation(objective, x, local_parts, example_indices):
-        raise make_accumulation_error(parts, reason)
+        raise _make_accumulation_error(parts, reason)
     if objective.task is not None:
         source = Source(objective.x, objective.y, objective.scale)
         read = partial(source.read, example_indices.numpy(force=True))
         check_micro_batch_gradients(objective.model, objective.task, objective.loss, read, parts)
     elif objective.random.in_train:
-        warn_of_micro_batch_randomness(parts, is_mean_verified=not objective.random.in_eval)
+        _warn_of_micro_batch_randomness(parts, is_mean_verified=not objective.random.in_eval)
 
 
 def explain_inexact_accumulation(
@@ -243,12 +201,6 @@ def explain_inexact_accumulation(
     """Return why gradient accumulation would differ from the whole batch's gradient, or "".
 
     Typical reasons are BatchNorm, or a loss that is not a mean over targets.
-
-    Args:
-        objective: The model, the loss and the training examples.
-        x: The initial parameters that clients exchange, flattened, [P].
-        local_parts: The initial personal (never exchanged) parameters and the buffers.
-        example_indices: Indices of the examples on which the gradients are compared, [B].
     """
     if is_present(local_parts.buffers):
         return (
@@ -258,32 +210,20 @@ def explain_inexact_accumulation(
     remedy = ACCUMULATE_ADVICE if objective.accumulate > 1 else ""
     if objective.in_context is not None:
         return f"the loss reads more than outputs and targets{remedy}"
-    if _has_smoothed_zero_weight_targets(objective):
+    loss = objective.loss
+    settings = getattr(loss, "keywords", {})
+    if getattr(loss, "label_smoothing", settings.get("label_smoothing")) and any(
+        ((compute_target_weights(loss, part) == 0) & (part >= 0)).any()
+        for part in iterate_target_blocks(objective.y)
+    ):
         return f"label_smoothing gives a loss to targets whose class has the weight 0{remedy}"
     if objective.random.in_eval:
         return ""
     if not objective.rowwise:
         return f"an output depends on the other examples, as with BatchNorm{remedy}"
     if not _is_accumulation_exact(objective, x, local_parts, example_indices):
-        return NOT_A_MEAN_REASON + remedy
+        return _NOT_A_MEAN_REASON + remedy
     return ""
-
-
-def _has_smoothed_zero_weight_targets(objective: Objective) -> bool:
-    """Return whether the loss uses label smoothing while some training target has the weight 0.
-
-    Smoothing gives a loss to targets of a class with the weight 0, so gradient accumulation cannot
-    weight its micro-batches correctly.
-    """
-    loss = objective.loss
-    y = objective.y
-    settings = getattr(loss, "keywords", {})
-    if not getattr(loss, "label_smoothing", settings.get("label_smoothing")):
-        return False
-    return any(
-        ((compute_target_weights(loss, part) == 0) & (part >= 0)).any()
-        for part in iterate_target_blocks(y)
-    )
 
 
 @use_full_precision()
@@ -291,20 +231,13 @@ def _has_smoothed_zero_weight_targets(objective: Objective) -> bool:
 def _is_accumulation_exact(
     objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor
 ) -> bool:
-    """Return whether two micro-batches give the whole batch's gradient, up to rounding.
-
-    Args:
-        objective: The model, the loss and the training examples.
-        x: The flat shared parameters, [P]; the comparison uses a randomly perturbed copy.
-        local_parts: The initial personal (never exchanged) parameters and the buffers.
-        rows: Indices of the batch's examples, [B].
-    """
+    """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
     exact = replace(objective, precision="full", l2=0.0)
     if objective.random.in_train:
         model = copy_model_sharing_parameters(objective.evaluated)
         exact = replace(exact, model=model, writes=Writes())
     generator = torch.Generator().manual_seed(ROWWISE_SEED)
-    perturbed = x + PERTURBATION * torch.randn(x.shape, generator=generator).to(x)
+    perturbed = x + _PERTURBATION * torch.randn(x.shape, generator=generator).to(x)
     batch = Batch(rows)
     whole, accumulated = (
         leaves(tuple(replace(exact, accumulate=parts).gradient(perturbed, local_parts, batch)))
@@ -339,31 +272,6 @@ def _is_loss_weighted_mean(loss: Callable[..., Tensor], output: Tensor, targets:
     return not terms or are_close(torch.stack(terms).sum() / sum(weights), loss(output, targets))
 
 
-def make_accumulation_error(num_micro_batches: int, reason: str) -> ValueError:
-    """Return the error that says why gradient accumulation cannot reproduce a full-batch step."""
-    return ValueError(
-        f"accumulate={num_micro_batches} cannot reproduce the full-batch step with gradient"
-        f" accumulation: {reason}"
-    )
-
-
-def warn_of_micro_batch_randomness(num_micro_batches: int, is_mean_verified: bool) -> None:
-    """Warn that gradient accumulation changes the model's random numbers, such as dropout masks.
-
-    Args:
-        num_micro_batches: The number of micro-batches per batch.
-        is_mean_verified: Whether the loss was verified to be a mean over targets. If not, the
-            warning adds that this is only assumed.
-    """
-    unchecked = "; the loss is assumed to be a mean over targets, which was not checked"
-    log.warning(
-        "accumulate=%d draws different random numbers (for example in dropout) than the whole batch"
-        " would: the steps are equal in distribution only%s",
-        num_micro_batches,
-        "" if is_mean_verified else unchecked,
-    )
-
-
 @use_full_precision()
 @torch.enable_grad()
 def check_micro_batch_gradients(
@@ -373,25 +281,19 @@ def check_micro_batch_gradients(
     read_batch: Callable[[], Any],
     num_micro_batches: int,
 ) -> None:
-    """Raise ValueError if gradient accumulation does not reproduce the whole batch's gradient.
+    """Check gradient accumulation on a copy of a model whose batches may have any structure.
 
-    The batch may have any structure. A model that draws random numbers, as in dropout, gets a
-    warning, since its micro-batches draw other numbers than the whole batch would.
+    `read_batch` returns the same small batch in every call. The test uses two micro-batches;
+    `num_micro_batches` is for messages. A warning is logged if the model is random, or if the
+    denominator of the loss's mean cannot be detected.
 
-    Args:
-        model: The model in train mode; it is not changed.
-        task: Calls the model on a batch, and returns the output and the targets.
-        loss: The loss.
-        read_batch: Returns the same small batch in every call.
-        num_micro_batches: The run's setting `accumulate`, for messages; the test uses two.
+    Raises:
+        ValueError: The model changes a buffer, or the accumulated gradient differs from the whole
+            batch's.
     """
     trial = _AccumulationTrial(copy_model_sharing_frozen(model), task, loss, read_batch)
-    with (
-        use_global_seed(TRIAL_SEED),
-        use_seeded_global_generators(
-            torch.tensor(TRIAL_SEED, device=trial.trained_parameters[0].device)
-        ),
-    ):
+    key = torch.tensor(TRIAL_SEED, device=trial.trained_parameters[0].device)
+    with use_global_seed(TRIAL_SEED), use_seeded_global_generators(key):
         _run_accumulation_trial(trial, num_micro_batches)
 
 
@@ -439,26 +341,25 @@ class _AccumulationTrial:
         )
         return torch.cat([widen_to_float32(one).flatten() for one in grads])
 
+    def is_exact(self) -> bool:
+        """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
+        whole = self.compute_gradient(1)
+        error = (self.compute_gradient(2) - whole).norm()
+        epsilon = record_numeric_precision(lambda: self.compute_loss(self.read())).epsilon
+        return not error > max(epsilon, torch.finfo(whole.dtype).eps) ** 0.5 * whole.norm()
+
 
 def _run_accumulation_trial(trial: _AccumulationTrial, num_micro_batches: int) -> None:
-    """Test gradient accumulation on the model copy and the batch that `trial` holds.
-
-    The copy's parameters are perturbed first. A warning is logged if the model is random, or if the
-    denominator of the loss's mean cannot be detected. `num_micro_batches` is only for messages.
-
-    Raises:
-        ValueError: The model changes a buffer, or the accumulated gradient differs from the whole
-            batch's.
-    """
+    """Perturb the trial's model, and run the tests of `check_micro_batch_gradients`."""
     generator = torch.Generator().manual_seed(TRIAL_SEED)
     for parameter in trial.trained_parameters:
-        parameter.data.add_(draw_probe_noise(parameter.data, generator), alpha=PERTURBATION)
+        parameter.data.add_(draw_probe_noise(parameter.data, generator), alpha=_PERTURBATION)
     before = {name: one.clone() for name, one in trial.model.named_buffers()}
     is_random = trial.is_random()
     for name, buffer in trial.model.named_buffers():
         old = before.get(name, buffer)
         if not (is_buffer_resized(old, buffer) or are_identical(old, buffer)):
-            raise make_accumulation_error(
+            raise _make_accumulation_error(
                 num_micro_batches, f"each micro-batch would change {name}{ACCUMULATE_ADVICE}"
             )
     if is_random:
@@ -470,10 +371,10 @@ def _run_accumulation_trial(trial: _AccumulationTrial, num_micro_batches: int) -
             if isinstance(layer, nn.RNNBase):
                 layer.train().dropout = 0.0
     is_mean_verified = not (is_random and trial.is_random())
-    if is_mean_verified and not _is_micro_batching_exact(trial):
-        raise make_accumulation_error(num_micro_batches, NOT_A_MEAN_REASON + ACCUMULATE_ADVICE)
+    if is_mean_verified and not trial.is_exact():
+        raise _make_accumulation_error(num_micro_batches, _NOT_A_MEAN_REASON + ACCUMULATE_ADVICE)
     if is_random:
-        warn_of_micro_batch_randomness(num_micro_batches, is_mean_verified)
+        _warn_of_micro_batch_randomness(num_micro_batches, is_mean_verified)
     if not trial.has_detectable_mean():
         log.warning(
             "accumulate=%d cannot see by which number the loss divides, and weights micro-batches"
@@ -482,9 +383,20 @@ def _run_accumulation_trial(trial: _AccumulationTrial, num_micro_batches: int) -
         )
 
 
-def _is_micro_batching_exact(trial: _AccumulationTrial) -> bool:
-    """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
-    whole = trial.compute_gradient(1)
-    error = (trial.compute_gradient(2) - whole).norm()
-    epsilon = record_numeric_precision(lambda: trial.compute_loss(trial.read())).epsilon
-    return not error > max(epsilon, torch.finfo(whole.dtype).eps) ** 0.5 * whole.norm()
+def _make_accumulation_error(num_micro_batches: int, reason: str) -> ValueError:
+    """Return the error that says why gradient accumulation cannot reproduce a full-batch step."""
+    return ValueError(
+        f"accumulate={num_micro_batches} cannot reproduce the full-batch step with gradient"
+        f" accumulation: {reason}"
+    )
+
+
+def _warn_of_micro_batch_randomness(num_micro_batches: int, is_mean_verified: bool) -> None:
+    """Warn that gradient accumulation changes the model's random numbers, such as dropout masks."""
+    unchecked = "; the loss is assumed to be a mean over targets, which was not checked"
+    log.warning(
+        "accumulate=%d draws different random numbers (for example in dropout) than the whole batch"
+        " would: the steps are equal in distribution only%s",
+        num_micro_batches,
+        "" if is_mean_verified else unchecked,
+    )

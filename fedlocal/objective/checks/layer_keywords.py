@@ -35,11 +35,7 @@ def warn_of_misleading_layer_keywords(dry_runs: Sequence[DryRun], options: Model
 
     The keywords select by the order and the classes of the modules. So `last_layer`, for example,
     selects the module that was registered last, which need not produce the model's output.
-
-    Args:
-        dry_runs: One or more sample batches, each with the same model and loss. The model is not
-            changed.
-        options: The options with the `frozen` and `personal` patterns.
+    `dry_runs` are one or more batches with the same model, which is not changed.
     """
     model = dry_runs[0].model
     find_heads = cache(lambda: [name for one in dry_runs for name in _find_head_parameters(one)])
@@ -56,21 +52,20 @@ def _warn_of_misleading_layer_keyword(
     keyword: str,
     find_head_parameters: Callable[[], list[str]],
 ) -> None:
-    """Warn if one keyword does not select the layers that its name describes.
-
-    Args:
-        model: The model.
-        setting_name: Name of the setting, "frozen" or "personal".
-        patterns: All patterns of that setting.
-        keyword: The keyword to check, such as "last_layer".
-        find_head_parameters: Returns the names of the parameters of the model's output layers.
-    """
+    """Warn if one `keyword` among a setting's `patterns` selects the wrong layers."""
     selected = {*select_parameter_names(model, setting_name, patterns)}
     # A frozen parameter is not exchanged, whether it is personal or not.
     trained = {
         n for n, p in model.named_parameters() if p.requires_grad or setting_name == "frozen"
     }
-    described = _find_norm_parameters(model) if keyword == "norm_layers" else find_head_parameters()
+    if keyword == "norm_layers":
+        described = [
+            name
+            for name, _ in model.named_parameters()
+            if _NORM_CLASS.search(type(model.get_submodule(name.rpartition(".")[0])).__name__)
+        ]
+    else:
+        described = find_head_parameters()
     should_select = keyword != "first_layers"
     wrong = [name for name in described if name in trained and (name in selected) != should_select]
     if not wrong:
@@ -124,15 +119,6 @@ def _detach_inputs(
         return value.detach() if isinstance(value, Tensor) else value
 
     return tuple(map(detach, args)), {name: detach(value) for name, value in kwargs.items()}
-
-
-def _find_norm_parameters(model: nn.Module) -> list[str]:
-    """Return the parameter names of layers with class names like `RMSNorm` or `InstanceNorm2d`."""
-    return [
-        name
-        for name, _ in model.named_parameters()
-        if _NORM_CLASS.search(type(model.get_submodule(name.rpartition(".")[0])).__name__)
-    ]
 
 
 def _format_layer_names(parameter_names: Iterable[str]) -> str:

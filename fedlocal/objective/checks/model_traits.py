@@ -2,12 +2,6 @@
 
 The properties are the buffers that `forward` changes and the random functions that it calls. A
 model or loss that a run cannot compute correctly raises a one-line ValueError.
-
-Distinguish the rounding of nondeterministic GPU kernels from state in a model or a loss.
-
-On CUDA, kernels such as `index_add`, `cumsum` and `NLLLoss` on masks use atomic additions, so equal
-calls differ in their last bits. Such differences are small and independent of each other. State has
-a large effect, or a small one that accumulates or that depends on the previous call.
 """
 
 import pickle
@@ -50,7 +44,7 @@ from fedlocal.utils.machine.device import use_cudnn_determinism
 
 # Number of inspections in which a global random state has to change before the model is refused.
 # Other threads, such as Flower's connections, may also draw from the global generators.
-ATTEMPTS = 3
+_ATTEMPTS = 3
 
 
 class ModelTraits(NamedTuple):
@@ -81,19 +75,14 @@ def inspect_model(
 ) -> ModelTraits:
     """Validate a model and a loss on one batch; detect changing buffers and use of randomness.
 
-    Args:
-        model: The model in train mode; it is not changed.
-        loss: (output, targets) -> scalar.
-        inputs: Inputs of the model, [B, ...].
-        targets: Targets of the loss, [B, ...].
-        task: Calls the model on a batch of any structure; None calls `model(inputs)`.
+    The arguments are those of `DryRun`. The model must be in train mode, and is not changed.
 
     Raises:
         ValueError: The model or the loss fails, or is not reproducible; the message says why.
     """
     dry_run = DryRun(model, loss, inputs, targets, task)
     outcome, used_rng = _detect_traits_and_global_rng_use(dry_run)
-    for _ in range(ATTEMPTS - 1):
+    for _ in range(_ATTEMPTS - 1):
         if used_rng:
             outcome, used_rng = _detect_traits_and_global_rng_use(dry_run)
     failure = outcome if isinstance(outcome, ValueError) else None
@@ -108,13 +97,7 @@ def inspect_model(
 
 
 def _detect_traits_and_global_rng_use(dry_run: DryRun) -> tuple[ModelTraits | ValueError, str]:
-    """Validate a model and its loss, while watching Python's and NumPy's global random generators.
-
-    Returns:
-        A pair. The first element describes the model's changing buffers and randomness, or is the
-        ValueError with which the validation failed. The second names a global generator whose state
-        changed meanwhile, or is "" if none did.
-    """
+    """Return the traits or their error, and a generator of Python or NumPy that changed, or ""."""
     before = _pickle_global_rng_states()
     try:
         outcome = _detect_traits(dry_run)
@@ -131,15 +114,16 @@ def _detect_traits(dry_run: DryRun) -> ModelTraits:
         ValueError: The model or the loss fails, modifies a parameter, is not reproducible, or has
             missing or sparse gradients.
     """
-    model = dry_run.model
     loss = dry_run.loss
     inputs = dry_run.inputs
-    train_run = replace(dry_run, model=copy_model_sharing_frozen(model))
+    train_run = replace(dry_run, model=copy_model_sharing_frozen(dry_run.model))
     before = _clone_buffers_and_trainables(train_run.model)
     checksums = compute_frozen_checksums(train_run.model)
     train_result = train_run.run_model_and_loss()
     check_frozen_unchanged(train_run.model, checksums)
-    _check_parameters_unchanged(train_run.model, before)
+    for name, parameter in train_run.model.named_parameters():
+        if name in before and not torch.equal(parameter.detach(), before[name]):
+            raise ValueError(f"forward writes to the parameter {name}{IN_PLACE_ADVICE}")
     if not train_result.loss.requires_grad:
         raise DetachedLoss(
             "the loss does not depend on the model's trained parameters: its output is"
@@ -153,15 +137,17 @@ def _detect_traits(dry_run: DryRun) -> ModelTraits:
         _check_dense_gradients(train_run.compute_gradients(train_result.loss))
     if dry_run.task is None:
         check_loss_broadcasting(loss, train_result.output.detach(), dry_run.targets)
-    changed = _find_changed_buffers(train_run.model, before)
+    changed = tuple(
+        name
+        for name, buffer in _list_comparable_buffers(train_run.model, before)
+        if not are_identical(buffer, before[name])
+    )
     _check_repeatable(train_run, before)
     del before  # as large as the model
     if dry_run.task is not None:
         # Other batches may take other branches, and eager steps can draw as a plain loop does.
         return ModelTraits(changed, Randomness(in_train=True, in_eval=True), unkeyed="forward")
-    eval_result = _run_eval_forward_pass(
-        replace(dry_run, model=copy_model_sharing_frozen(model).eval())
-    )
+    eval_result = _run_eval_forward_pass(dry_run)
     with (
         torch.no_grad(),
         translate_user_errors("the loss fails in evaluations, which run without gradients"),
@@ -180,14 +166,12 @@ def _detect_traits(dry_run: DryRun) -> ModelTraits:
 
 
 def _run_eval_forward_pass(dry_run: DryRun) -> DryRunResult:
-    """Run a model that is in eval mode, and its loss, on the sample batch of `dry_run`.
-
-    Autograd is off at first, to save memory: eval mode disables gradient checkpointing. If that
-    call fails, it is repeated with autograd on.
-    """
+    """Run a copy of the model in eval mode, and its loss; without autograd if that works."""
+    eval_run = replace(dry_run, model=copy_model_sharing_frozen(dry_run.model).eval())
+    # Eval mode disables gradient checkpointing, so a graph could take much memory.
     with suppress_errors_except_oom():
-        return dry_run.run_model_and_loss(needs_gradients=False)
-    return dry_run.run_model_and_loss()
+        return eval_run.run_model_and_loss(needs_gradients=False)
+    return eval_run.run_model_and_loss()
 
 
 # TF32 would turn the last bit of a varying sum into an error in the tenth bit.
@@ -203,21 +187,20 @@ def _check_repeatable(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> No
     """
     # Try another batch size too: targets [8] may fit an output [8, 8] by chance, but [7] do not.
     other = dry_run.select(slice(dry_run.smaller_batch_size))
-    batches = (dry_run, dry_run, other, dry_run)
-    first, second, _, third = (
-        _rerun_with_initial_buffers(each, initial_tensors) for each in batches
-    )
-    if all(
-        all(map(are_identical, first[:2], again[:2], strict=False)) for again in (second, third)
-    ):
+
+    @torch.no_grad()
+    def rerun(batch: DryRun) -> tuple[Tensor, Tensor]:
+        for name, buffer in _list_comparable_buffers(batch.model, initial_tensors):
+            buffer.copy_(initial_tensors[name])
+        output, loss, _ = batch.run_model_and_loss()
+        # Their graph holds all activations.
+        return output.detach(), loss.detach()
+
+    first, second, _, third = (rerun(each) for each in (dry_run, dry_run, other, dry_run))
+    if all(all(map(are_identical, first, again, strict=False)) for again in (second, third)):
         return
     if dry_run.inputs.is_cpu or not has_only_rounding_noise(
-        (first.output.detach(), first.loss.detach()),
-        lambda: tuple(
-            one.detach() for one in _rerun_with_initial_buffers(dry_run, initial_tensors)[:2]
-        ),
-        lambda: _rerun_with_initial_buffers(other, initial_tensors),
-        list_computing_dtypes(dry_run.model),
+        first, lambda: rerun(dry_run), lambda: rerun(other), list_computing_dtypes(dry_run.model)
     ):
         raise ValueError(
             "two calls of the model and the loss on the same batch give different outcomes with"
@@ -225,18 +208,6 @@ def _check_repeatable(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> No
             " keep state in a buffer, and a loss must keep none; pass such a tensor of the model to"
             " register_buffer"
         )
-
-
-@torch.no_grad()
-def _rerun_with_initial_buffers(
-    dry_run: DryRun, initial_tensors: dict[str, Tensor]
-) -> DryRunResult:
-    """Reset the model's buffers to `initial_tensors`, and run the model and the loss again."""
-    for name, buffer in _list_comparable_buffers(dry_run.model, initial_tensors):
-        buffer.copy_(initial_tensors[name])
-    output, loss, drawn = dry_run.run_model_and_loss()
-    # Their graph holds all activations.
-    return DryRunResult(output.detach(), loss.detach(), drawn)
 
 
 def _check_no_unregistered_parameters(dry_run: DryRun, loss: Tensor) -> None:
@@ -250,11 +221,8 @@ def _check_no_unregistered_parameters(dry_run: DryRun, loss: Tensor) -> None:
     foreign_leaves = [leaf for leaf in _find_graph_leaves(loss) if id(leaf) not in parameter_ids]
     if not foreign_leaves:
         return
-    second_leaves = _find_graph_leaves(
-        replace(dry_run, model=copy_model_sharing_frozen(dry_run.model, foreign_leaves))
-        .run_model_and_loss()
-        .loss
-    )
+    second_run = replace(dry_run, model=copy_model_sharing_frozen(dry_run.model, foreign_leaves))
+    second_leaves = _find_graph_leaves(second_run.run_model_and_loss().loss)
     for foreign in foreign_leaves:
         if any(leaf is foreign for leaf in second_leaves):
             raise ValueError(
@@ -302,19 +270,6 @@ def check_frozen_unchanged(model: nn.Module, checksums: dict[str, int]) -> None:
     """
     if name := find_changed_frozen_parameter(model, checksums):
         raise ValueError(f"forward writes to the parameter {name}{IN_PLACE_ADVICE}")
-
-
-def _check_parameters_unchanged(model: nn.Module, before: dict[str, Tensor]) -> None:
-    """Raise ValueError if a parameter differs from its copy in `before`."""
-    for name, parameter in model.named_parameters():
-        if name in before and not torch.equal(parameter.detach(), before[name]):
-            raise ValueError(f"forward writes to the parameter {name}{IN_PLACE_ADVICE}")
-
-
-def _find_changed_buffers(model: nn.Module, before: dict[str, Tensor]) -> tuple[str, ...]:
-    """Return the names of the buffers that differ from their copies in `before`."""
-    buffers = _list_comparable_buffers(model, before)
-    return tuple(name for name, b in buffers if not are_identical(b, before[name]))
 
 
 def _list_comparable_buffers(

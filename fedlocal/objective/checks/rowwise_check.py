@@ -1,14 +1,12 @@
 """Check that each output of a model depends on its own input only, and whether padding is safe.
 
-If this holds, an evaluation processes a dataset in batches. Otherwise it processes the whole
-dataset at once: an output that depends on the rest of its batch is well defined only then.
+If the outputs are independent, an evaluation processes a dataset in batches. Otherwise it processes
+the whole dataset at once: an output that depends on the rest of its batch is well defined only
+then.
 
-Check whether mini-batches of different sizes may be padded to a common size.
-
-Padding with a mask is fast, because clients with different batch sizes are computed in one call. It
-is correct only if the model treats each example independently and the loss is the mean of its
-per-example values. Only the losses listed here are trusted to be such a mean. Without padding, only
-clients with the same batch size are computed together.
+Padding mini-batches to a common size, with a mask, lets one call compute clients with different
+batch sizes. It is correct only if the model treats each example independently and the loss is the
+mean of its per-example values. Only the losses listed here are trusted to be such a mean.
 """
 
 import random
@@ -37,6 +35,7 @@ from fedlocal.objective.criteria import (
     MAE,
     MSE,
     NLL,
+    TORCH_IGNORE_INDEX,
     BinaryCrossEntropy,
     CrossEntropy,
     Huber,
@@ -55,28 +54,26 @@ from fedlocal.vectors.trees import is_present, leaves
 SMALL_BATCH = 8
 PROBE_BATCH_SIZES = (1, SMALL_BATCH, 128)
 # Largest size of a batch of inputs, and of its outputs.
-MAX_BYTES = 16 << 20
-MAX_OUTPUT_BYTES = 256 << 20
+_MAX_BYTES = 16 << 20
+_MAX_OUTPUT_BYTES = 256 << 20
 ROWWISE_SEED = 20_261_129
 # Completes the warning "skipped the check ..." of `run_check_or_skip_on_oom`.
 ROWWISE_SUBJECT = "that an output does not depend on the rest of its batch; this is assumed"
 
 # Losses that are means over examples, provided that they have no weights and ignore no target.
-MEAN_LOSS_FUNCTIONS = {
+_MEAN_LOSS_FUNCTIONS = {
     cross_entropy, squared_error, F.binary_cross_entropy, F.binary_cross_entropy_with_logits,
     F.cross_entropy, F.huber_loss, F.l1_loss, F.mse_loss, F.nll_loss, F.smooth_l1_loss,
 }  # fmt: skip
-MEAN_LOSS_CLASSES = {
+_MEAN_LOSS_CLASSES = {
     MAE, MSE, NLL, BinaryCrossEntropy, CrossEntropy, Huber, nn.BCELoss, nn.BCEWithLogitsLoss,
     nn.CrossEntropyLoss, nn.HuberLoss, nn.L1Loss, nn.MSELoss, nn.NLLLoss, nn.SmoothL1Loss,
 }  # fmt: skip
-# Target that torch's classification losses ignore by default.
-DEFAULT_IGNORE_INDEX = -100
 
 # Standard deviation of the perturbation of the parameters, and its seed: initially all outputs
 # may be equal, which would hide that they depend on each other.
-PERTURBATION = 0.1
-PADDING_SEED = 7
+_PERTURBATION = 0.1
+_PADDING_SEED = 7
 
 
 @use_full_precision()
@@ -96,7 +93,7 @@ def is_output_batch_independent(
     """
     _perturb_parameters(model)
     small_batch = inputs[:SMALL_BATCH]
-    widths = [w for w in PROBE_BATCH_SIZES if w <= SMALL_BATCH or inputs[:w].nbytes <= MAX_BYTES]
+    widths = [w for w in PROBE_BATCH_SIZES if w <= SMALL_BATCH or inputs[:w].nbytes <= _MAX_BYTES]
     if forward_fn is None:
         forward_fn = model
     else:
@@ -104,7 +101,7 @@ def is_output_batch_independent(
     try:
         halves = small_batch.split(max(1, len(small_batch) // 2))
         split_outputs = torch.cat([forward_fn(part.clone()) for part in halves])
-        max_width = max(SMALL_BATCH, MAX_OUTPUT_BYTES // max(1, split_outputs[:1].nbytes))
+        max_width = max(SMALL_BATCH, _MAX_OUTPUT_BYTES // max(1, split_outputs[:1].nbytes))
         widths = [min(width, max_width) for width in widths]
         batch_outputs = [forward_fn(inputs[:width].clone())[: len(small_batch)] for width in widths]
     except (RuntimeError, ValueError, IndexError) as error:
@@ -161,12 +158,8 @@ def has_batch_dependence(
 
     Each half of the batch is in turn replaced by a copy of the other half, whose outputs must stay
     the same. The batch size is constant, so a random model draws the same random numbers.
-
-    Args:
-        model: The model in eval mode; random noise is added to its trained parameters in place.
-        inputs: One batch, [B, ...].
-        forward_fn: Runs the model on a batch.
-        device: The device whose random generator is seeded.
+    `forward_fn` runs `model`, which is in eval mode, on the batch `inputs` [B, ...]. Noise is added
+    to the model's trained parameters in place, and the generator of `device` is seeded.
     """
     _perturb_parameters(model)
 
@@ -191,20 +184,15 @@ def has_batch_dependence(
             continue
         pair = doubled.chunk(2)[place], whole.chunk(2)[place]
         calls = partial(call_seeded, *halves), partial(call_seeded, half, half)
-        if not are_close(*pair) and not are_close(*pair, _find_rounding_epsilon(*calls)):
+        if are_close(*pair):
+            continue
+        # Kernels round identically if all operations have equal shapes, unless a quantized layer
+        # takes its scales from the batch.
+        first, second = map(record_numeric_precision, calls)
+        may_round = first.is_quantized or first.shapes != second.shapes
+        if not are_close(*pair, first.epsilon if may_round else 0.0):
             return True
     return False
-
-
-def _find_rounding_epsilon(*computations: Callable[[], object]) -> float:
-    """Run two computations, and return the machine epsilon to use in comparing their results.
-
-    It is 0 if all their operations have equal shapes, since such kernels round identically. If the
-    shapes differ, or a quantized layer may take its scales from the batch, it is the epsilon of the
-    lowest precision that the first computation uses.
-    """
-    first, second = map(record_numeric_precision, computations)
-    return first.epsilon if first.is_quantized or first.shapes != second.shapes else 0.0
 
 
 def restore_batch_axis(output: Tensor, inputs: Tensor) -> Tensor:
@@ -244,13 +232,13 @@ def is_mean_over_examples(loss: Any, targets: Tensor) -> bool:
     """
     if isinstance(loss, nn.Module):
         weighted = any(True for _ in loss.buffers())
-        known = type(loss) in MEAN_LOSS_CLASSES and getattr(loss, "reduction", "mean") == "mean"
+        known = type(loss) in _MEAN_LOSS_CLASSES and getattr(loss, "reduction", "mean") == "mean"
         if weighted or not known:
             return False
-    elif not any(loss is function for function in MEAN_LOSS_FUNCTIONS):
+    elif not any(loss is function for function in _MEAN_LOSS_FUNCTIONS):
         return False
     ignored = get_ignore_index(loss)
-    return not has_target_value(targets, DEFAULT_IGNORE_INDEX if ignored is None else ignored)
+    return not has_target_value(targets, TORCH_IGNORE_INDEX if ignored is None else ignored)
 
 
 @use_full_precision()
@@ -275,12 +263,9 @@ def padding_is_exact(
         examples: Indices of the examples that may be tried, as many as the largest batch has or
             more; None for all.
     """
-    if (
-        is_present(own.buffers)
-        or objective.in_context is not None
-        or objective.task
-        or objective.writes.sequential_reason
-    ):
+    if is_present(own.buffers) or objective.in_context is not None:
+        return False
+    if objective.task or objective.writes.sequential_reason:
         return False
     adds_ignored = objective.dense is not None and objective.dense.ignored is not None
     if adds_ignored or not is_mean_over_examples(objective.loss, objective.y):
@@ -296,37 +281,20 @@ def padding_is_exact(
     batch = Batch(
         torch.from_numpy(rows).to(x.device),
         torch.arange(width, device=x.device) < num_real,
-        key=torch.tensor(PADDING_SEED, device=x.device) if objective.random.in_train else (),
+        key=torch.tensor(_PADDING_SEED, device=x.device) if objective.random.in_train else (),
     )
+
+    def is_gradient_exact(_: int) -> bool:
+        generator = torch.Generator().manual_seed(_PADDING_SEED)
+        noise = _PERTURBATION * torch.randn(x.shape, generator=generator).to(x)
+        full = replace(objective, precision="full")
+        unpadded = batch._replace(indices=batch.indices[:num_real], mask=())
+        padded = [*leaves(tuple(full.gradient(x + noise, own, batch)))]
+        plain = [*leaves(tuple(full.gradient(x + noise, own, unpadded)))]
+        finite = all(bool(part.isfinite().all()) for part in plain)
+        # The tolerance is not relaxed for low precision: that could hide an effect of the padding.
+        return finite and all(map(are_close, padded, plain, strict=False))
+
     # A smaller batch would prove nothing about a model that reads the size of its batch.
-    return run_check_or_skip_on_oom(
-        "that batches of different sizes may be padded; they are not padded",
-        lambda _: _is_padded_gradient_exact(objective, x, own, batch, num_real),
-        fallback=False,
-    )
-
-
-def _is_padded_gradient_exact(
-    objective: Objective, x: Tensor, local_parts: LocalParts, batch: Batch, num_real: int
-) -> bool:
-    """Return whether a padded, masked batch gives the same gradient as its real examples alone.
-
-    The tolerance is not relaxed for models that compute in low precision: that could hide an effect
-    of the padding, which is only a speed optimization.
-
-    Args:
-        objective: The model, the loss and the training examples.
-        x: The flat shared parameters, [P]; the comparison uses a randomly perturbed copy.
-        local_parts: The initial personal (never exchanged) parameters and the buffers.
-        batch: The padded batch.
-        num_real: The number of examples at the start of the batch that are not padding.
-    """
-    noise = PERTURBATION * torch.randn(
-        x.shape, generator=torch.Generator().manual_seed(PADDING_SEED)
-    ).to(x)
-    full = replace(objective, precision="full")
-    padded = full.gradient(x + noise, local_parts, batch)
-    unpadded = batch._replace(indices=batch.indices[:num_real], mask=())
-    plain = full.gradient(x + noise, local_parts, unpadded)
-    finite = all(bool(part.isfinite().all()) for part in leaves(tuple(plain)))
-    return finite and all(map(are_close, leaves(tuple(padded)), leaves(tuple(plain)), strict=False))
+    subject = "that batches of different sizes may be padded; they are not padded"
+    return run_check_or_skip_on_oom(subject, is_gradient_exact, fallback=False)

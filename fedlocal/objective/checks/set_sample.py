@@ -1,8 +1,7 @@
-"""Select a few real examples of a dataset, and run a model on them in eval mode."""
+"""Select a few real examples of a dataset for dry runs, and run a model on them in eval mode."""
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
-from functools import partial
 from math import ceil
 from typing import Any, NamedTuple
 
@@ -77,14 +76,9 @@ def sample_outputs_and_targets(
 ) -> OutputAndTargetSample:
     """Run a model on a few batches of a dataset, to learn what its outputs and targets look like.
 
-    The result holds the output on the first batch, and the targets that the loss would receive.
-
-    Args:
-        task: Calls the model on a batch, and returns the output and the targets.
-        model: The model in eval mode.
-        source: The dataset.
-        batch_size: The number of examples per batch, unless the dataset's loader defines batches.
-        max_examples: The most examples in one call of the model; larger batches are split.
+    The result holds the output on the first batch, and the targets that the loss would receive. The
+    model must be in eval mode. A batch has `batch_size` examples, unless the dataset's loader
+    defines batches, and is split into calls of at most `max_examples`.
 
     Raises:
         ModelFailure: The model fails on a batch.
@@ -94,21 +88,22 @@ def sample_outputs_and_targets(
     batch_targets = list[Tensor]()
     first = None
     batches = _select_probe_batches(task, source, batch_size)
-    for rows in (
+    pieces = (
         one[part]
         for one in batches
         for part in make_equal_size_batch_slices(len(one), max_examples)
-    ):
+    )
+    for rows in pieces:
         dry_run = DryRun(model, cross_entropy, source.x[rows], source.y[rows], task)
         batch = source.read(rows)
-        tokens = _get_first_input(batch)
+        first_input = batch[0] if isinstance(batch, tuple | list) and batch else batch
+        tokens = first_input.get("input_ids") if isinstance(first_input, Mapping) else first_input
         try:
             output, targets = dry_run.call_model(batch)
         except ValueError as error:
             raise_if_out_of_memory(error)
-            raise ModelFailure(
-                str((stream and stream.stacking_error) or error)
-            ) from error.__cause__
+            reason = (stream and stream.stacking_error) or error
+            raise ModelFailure(str(reason)) from error.__cause__
         first = first or OutputAndTargetSample(output, targets, targets, False, tokens)
         has_labels = has_labels and targets.equal(source.y[rows].to(targets))
         # The first output shows the axis that `squeeze()` drops in a later batch of one example.
@@ -125,14 +120,9 @@ def count_logits_per_example(
 ) -> int:
     """Return the number of logits that a model computes per example of a dataset's first batch.
 
-    Args:
-        task: Calls the model on a batch.
-        model: The model in eval mode.
-        source: The dataset.
-        batch_size: The number of examples per batch, unless the dataset's loader defines batches.
-        max_examples: The number of examples to which the first batch is cut.
-        output: The model's output on that batch. If it is a scalar loss, the model runs again, and
-            the logits that it passes to its loss function are counted.
+    The arguments are those of `sample_outputs_and_targets`, and the `output` that it found. If that
+    is a scalar loss, the model runs again, and the logits that it passes to its loss function are
+    counted.
     """
     rows = _select_probe_batches(task, source, batch_size)[0][:max_examples]
     if output.dim():
@@ -168,51 +158,33 @@ def probe_randomness_and_batch_effects(
 ) -> Task:
     """Test whether a model's outputs are random, or depend on the other examples in their batch.
 
-    Args:
-        task: Calls the model on a batch.
-        model: The model in eval mode; random noise may be added to its parameters in place.
-        source: The dataset.
-        start_index: The index of the first example of the test batch.
+    The test batch begins at `start_index`. The model must be in eval mode, and random noise may be
+    added to its parameters in place.
 
     Returns:
-        `task` with the findings in `is_random` and `is_output_batch_independent` (independent of
-        the batch), or unchanged if the test cannot be run.
+        `task` with the findings in `is_random` and `is_rowwise`, or unchanged if the model cannot
+        run on both the batch and its halves.
     """
     rows = select_batch_indices(source, SMALL_BATCH, start_index)
-    probe = partial(_probe_outputs_on_examples, task, model, source)
-    return run_check_or_skip_on_oom(
-        ROWWISE_SUBJECT, lambda size: probe(rows[:size]), len(rows), 2, fallback=task
-    )
-
-
-def _probe_outputs_on_examples(
-    task: Task, model: nn.Module, source: Source, rows: IntArray
-) -> Task:
-    """Test on the examples `rows` whether a model's outputs are random or depend on their batch.
-
-    `task` calls the model on batches of the dataset `source`. The model's parameters may be
-    perturbed in place.
-
-    Returns:
-        `task` with the findings in `is_random` and `is_output_batch_independent` (independent of
-        the batch), or unchanged if the model cannot run on both the batch and its halves.
-    """
 
     def call(ids: Tensor) -> Tensor:
         return task.run(model, source.read(ids.numpy()))[0]
 
-    ids = torch.from_numpy(rows[: len(rows) // 2 * 2])
-    # A model may refuse batches of this size, or give them outputs of unequal shapes.
-    with suppress_errors_except_oom():
-        whole = call(ids)
-        halves = torch.cat([*map(call, ids.chunk(2))])
-        if halves.shape != whole.shape:
-            return task
-        if are_close(whole, call(ids)):
-            return replace(task, is_rowwise=is_output_batch_independent(model, ids, call))
-        is_mixed = has_batch_dependence(model, ids, call, whole.device)
-        return replace(task, is_rowwise=not is_mixed, is_random=True)
-    return task
+    def probe(size: int) -> Task:
+        ids = torch.from_numpy(rows[: size // 2 * 2])
+        # A model may refuse batches of this size, or give them outputs of unequal shapes.
+        with suppress_errors_except_oom():
+            whole = call(ids)
+            halves = torch.cat([*map(call, ids.chunk(2))])
+            if halves.shape != whole.shape:
+                return task
+            if are_close(whole, call(ids)):
+                return replace(task, is_rowwise=is_output_batch_independent(model, ids, call))
+            is_mixed = has_batch_dependence(model, ids, call, whole.device)
+            return replace(task, is_rowwise=not is_mixed, is_random=True)
+        return task
+
+    return run_check_or_skip_on_oom(ROWWISE_SUBJECT, probe, len(rows), 2, fallback=task)
 
 
 def _select_probe_batches(task: Task, source: Source, batch_size: int) -> list[IntArray]:
@@ -239,12 +211,6 @@ def _select_probe_batches(task: Task, source: Source, batch_size: int) -> list[I
     return [batches[index] for index in np.unique(batch_numbers)]
 
 
-def _get_first_input(batch: Any) -> Any:
-    """Return the first input of a batch, or its `input_ids` if that input is a mapping."""
-    first = batch[0] if isinstance(batch, tuple | list) and batch else batch
-    return first.get("input_ids") if isinstance(first, Mapping) else first
-
-
 class DryRunBatchSizes(NamedTuple):
     """Batch sizes for the trial calls that check a model before the first round.
 
@@ -267,13 +233,8 @@ def choose_dry_run_batch_sizes(
 ) -> DryRunBatchSizes:
     """Choose the batch sizes for checking a model before the first round.
 
-    Args:
-        model: The model.
-        loss: The loss; None for the default loss.
-        batch_size: The largest batch size of the run.
-        num_micro_batches: Number of micro-batches per batch.
-        has_custom_forward: Whether the model is called on structured batches or by a user's forward
-            function, instead of as `model(inputs)`.
+    `loss` is None for the default loss, and `batch_size` is the largest of the run.
+    `has_custom_forward` says that a `Task` calls the model.
     """
     is_known = loss is None or not select_third_party_callables([loss])
     count = choose_num_dry_run_examples(
@@ -305,19 +266,14 @@ def choose_num_dry_run_examples(
 ) -> int:
     """Return how many examples, from 3 to 8, to test a model on before training starts.
 
-    Large models, and runs that are configured to save memory, get fewer examples.
-
-    Args:
-        num_micro_batches: The number of micro-batches per batch in gradient accumulation.
-        model: The model.
-        batch_size: The largest batch size of the run.
+    Large models, and runs that are configured to save memory, get fewer examples. `batch_size` is
+    the largest of the run.
     """
     if num_micro_batches > 1 or describe_memory_options(model):
         return _FEWEST_TRIAL_EXAMPLES
+    is_small = sum(map(Tensor.numel, model.parameters())) < _LARGE_MODEL
     # A user's layer may branch on its examples, or on their number.
-    if sum(map(Tensor.numel, model.parameters())) < _LARGE_MODEL or not has_only_builtin_layers(
-        model
-    ):
+    if is_small or not has_only_builtin_layers(model):
         return NUM_TRIAL_EXAMPLES
     return min(compute_gradient_check_batch_limit(batch_size), NUM_TRIAL_EXAMPLES)
 
@@ -364,11 +320,7 @@ def iterate_probe_batches(
 ) -> Iterator[Tensor]:
     """Yield batches of inputs for testing whether an output depends on the rest of its batch.
 
-    Args:
-        clients: The clients; if all are remote, the inputs are random.
-        read_examples: Maps example indices to the model's inputs and the targets.
-        model: The model; it gets fewer examples if it is configured to save memory.
-        batch_size: The batch size of evaluations.
+    `batch_size` is that of evaluations. If all clients are remote, the inputs are random.
     """
     count = NUM_TRIAL_EXAMPLES if describe_memory_options(model) else max(PROBE_BATCH_SIZES)
     size = min(count, compute_forward_check_batch_limit(batch_size))

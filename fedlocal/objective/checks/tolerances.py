@@ -3,6 +3,9 @@
 Parameters and results do not show that dtype: a model may use autocast, casts or quantized layers
 between float32 tensors. So the operations of a call are observed, once a comparison has failed at
 the precision of its results.
+
+On CUDA, kernels such as `index_add`, `cumsum` and `NLLLoss` on masks use atomic additions, so even
+equal calls differ in their last bits. `has_only_rounding_noise` tells that from state.
 """
 
 import re
@@ -169,26 +172,19 @@ def has_only_rounding_noise(
         gaps.append(_compute_relative_errors(*last))
     drift = _compute_relative_errors(first[0], last[0])
     all_gaps = torch.stack(gaps)
-    largest = torch.stack(
-        [noise, drift, *gaps, _compute_relative_errors(first_outcome, last[0])]
-    ).max()
-    tolerance = _find_tolerance([*dtypes, *(one.dtype for one in first_outcome)])
+    from_start = _compute_relative_errors(first_outcome, last[0])
+    largest = torch.stack([noise, drift, *gaps, from_start]).max()
+    all_dtypes = [*dtypes, *(one.dtype for one in first_outcome)]
+    epsilon = max(torch.finfo(one).eps for one in all_dtypes if one.is_floating_point)
     is_small = (
-        largest <= tolerance or largest <= record_numeric_precision(run_same_batch).epsilon ** 0.5
+        largest <= epsilon**0.5
+        or largest <= record_numeric_precision(run_same_batch).epsilon ** 0.5
     )
     return bool(is_small and (drift.maximum(all_gaps.amin(0)) <= _MARGIN * noise).all())
 
 
-def _find_tolerance(dtypes: Iterable[torch.dtype]) -> float:
-    """Return the relative tolerance: the square root of the coarsest dtype's epsilon."""
-    return max(torch.finfo(one).eps for one in dtypes if one.is_floating_point) ** 0.5
-
-
 def _compute_relative_errors(a: _Outcome, b: _Outcome) -> Tensor:
-    """Return max(abs(x - y)) / max(abs(x)) for each pair of tensors x in `a` and y in `b`.
-
-    For scalar tensors the denominator is at least 1.
-    """
+    """Return the relative error of each pair of tensors in `a` and `b`."""
     return torch.tensor([*map(_compute_relative_error, a, b, strict=False)])
 
 
@@ -198,6 +194,6 @@ def _compute_relative_error(a: Tensor, b: Tensor) -> float:
         return inf
     is_equal = (a == b) | (a.isnan() & b.isnan())
     apart = torch.where(is_equal, 0, a - b).abs().nan_to_num(inf, inf).max()
-    # The terms of a loss may cancel.
+    # The terms of a scalar loss may cancel, so its denominator is at least 1.
     least = 1e-30 if a.dim() else 1.0
     return float(apart) / max(float(a.abs().nan_to_num(0, 0).max()), least)

@@ -44,11 +44,7 @@ def find_safe_padding_trimming(
 ) -> Trimming | None:
     """Test to which shorter lengths padded token sequences can be cut without changing results.
 
-    Args:
-        model: The model; it is not changed.
-        loss: The loss of the run.
-        x: All inputs, of which only shape, dtype and device are read.
-        y: All targets, of which no values are read either.
+    The model is not changed, and no values of the inputs `x` and the targets `y` are read.
 
     Returns:
         The safe lengths, or None if the data are not token sequences, the loss is not known to
@@ -62,9 +58,9 @@ def find_safe_padding_trimming(
     def find_lengths(size: int) -> tuple[int, ...]:
         # If the model also fails on the run's own examples, the later dry runs report that.
         with suppress_errors_except_oom():
-            return _find_safe_trim_lengths(
-                _copy_with_noise(model), loss, _draw_random_token_sequences(model, x), size
-            )
+            perturbed = _copy_with_noise(model)
+            tokens = _draw_random_token_sequences(model, x)
+            return _find_safe_trim_lengths(perturbed, loss, tokens, size)
         return ()
 
     if (lengths := run_check_or_skip_on_oom(_SUBJECT, find_lengths, 2)) is None:
@@ -82,12 +78,8 @@ def is_sensitive_to_padding(
     """Return whether a model's outputs depend on the datasets' most frequent padding tokens.
 
     If padding at the end of a sequence changes the outputs at earlier positions, it must not be
-    trimmed.
-
-    Args:
-        model: The model; it is not changed.
-        trimming: The lengths to which sequences would be cut, and the target that marks padding.
-        datasets: Inputs and targets [n, context] of each set that the run trains on or evaluates.
+    trimmed. `datasets` has the inputs and targets [n, context] of each set that the run trains on
+    or evaluates. The model is not changed.
     """
     last_tokens = torch.cat([_find_padding_tokens(x, y, trimming.ignored) for x, y in datasets])
     if not len(last_tokens):
@@ -96,26 +88,17 @@ def is_sensitive_to_padding(
     length = trimming.lengths[0]
     ending = padding[counts.argsort(descending=True, stable=True)][: length // 2]
     tokens = _draw_random_token_sequences(model, last_tokens.new_empty(2, length))
-    return run_check_or_skip_on_oom(
-        _SUBJECT, lambda _: _is_sensitive_to_trailing_tokens(model, tokens, ending), fallback=True
-    )
 
+    def is_sensitive(_: int) -> bool:
+        perturbed = _copy_with_noise(model)
+        # The run reports a model that fails on its own padding.
+        with suppress_errors_except_oom():
+            if all(_is_causal(perturbed.train(mode), tokens, ending) for mode in (False, True)):
+                return False
+        log.info(_NOT_TRIMMED)
+        return True
 
-def _is_sensitive_to_trailing_tokens(
-    model: nn.Module, tokens: Tensor, trailing_tokens: Tensor
-) -> bool:
-    """Return whether padding at the end of sequences changes a model's outputs for earlier tokens.
-
-    `tokens` holds two test sequences, [2, length], and `trailing_tokens` the padding tokens to put
-    at their end. A model that fails on these sequences counts as sensitive.
-    """
-    model = _copy_with_noise(model)
-    # The run reports a model that fails on its own padding.
-    with suppress_errors_except_oom():
-        if all(_is_causal(model.train(mode), tokens, trailing_tokens) for mode in (False, True)):
-            return False
-    log.info(_NOT_TRIMMED)
-    return True
+    return run_check_or_skip_on_oom(_SUBJECT, is_sensitive, fallback=True)
 
 
 def _find_padding_tokens(x: Tensor, y: Tensor, ignore_index: int) -> Tensor:
@@ -173,13 +156,9 @@ def _find_safe_trim_lengths(
 ) -> tuple[int, ...]:
     """Return the candidate lengths to which sequences can be cut without changing the outputs.
 
-    The result is empty if the model is not causal, or if padding may affect its gradient.
-
-    Args:
-        model: A copy of the model, whose mode and gradients are changed.
-        loss: The loss, which must accept the shortened outputs.
-        tokens: Two test sequences of the full length, [2, length].
-        batch_size: How many of these sequences are run at full length in train mode.
+    The result is empty if the model is not causal, or if padding may affect its gradient. The
+    model's mode and gradients are changed. `tokens` holds two test sequences of the full length,
+    [2, length], of which `batch_size` run at full length in train mode.
     """
     lengths = [length for length in BUCKET_LENGTHS if length < tokens.shape[1]]
     # Two examples in train mode: the dropout mask of the second depends on the first one's length.

@@ -1,11 +1,7 @@
 """Find the buffers, parameters and Python attributes to which a model writes in training.
 
-A write counts even if it changes no value in the trial, unless it only repeats a constant.
-
-Find the parameters that a model passes directly to kernels that need aligned memory.
-
-Parameters are views at any offset of a flat vector. Most kernels accept that, so only these few
-parameters are copied in each call.
+A write counts even if it changes no value in the trial, unless it only repeats a constant. A
+similar log of storages finds the few parameters that each call must copy into aligned memory.
 """
 
 import inspect
@@ -115,15 +111,10 @@ def _observe_model_state_writes(
     """Run forward and backward passes on a copy of the model, and return the state they modify.
 
     A model that may branch on its state or on tensor values gets extra passes with other seeds.
-
-    Args:
-        dry_run: The model, the loss and one batch.
-        changed_buffers: Names of the buffers that are known to change in the first call.
-        num_buffers: The model's number of buffers; extra passes stop once all have changed.
+    These stop once all `num_buffers` buffers have changed.
     """
-    trial = _ModelMutationRecorder(
-        replace(dry_run, model=copy_model_sharing_frozen(dry_run.model)), changed_buffers
-    )
+    copied = replace(dry_run, model=copy_model_sharing_frozen(dry_run.model))
+    trial = _ModelMutationRecorder(copied, changed_buffers)
     initial = snapshot_python_attributes(trial.model)
     attributes = trial.find_stateful_attributes()
     changed_paths = list_changed_attributes(initial, snapshot_python_attributes(trial.model))
@@ -174,7 +165,7 @@ class _ModelMutationRecorder:
         trained = (one for one in self.model.parameters() if one.requires_grad)
         buffers = map(self.model.get_buffer, changed)
         self._log = StorageAccessLog([*trained, *buffers])
-        self.conversions = TensorValueReadDetector()
+        self.conversions = _TensorValueReadDetector()
         self.assigned = set[str]()
         self.unused = set[str]()
 
@@ -263,9 +254,8 @@ class _ModelMutationRecorder:
     def _read_batch(self, rows: slice) -> Any:
         """Read a batch, and mark its tensors as data-dependent in the access log."""
         batch = self._dry_run.read_batch(rows)
-        self._log.varying.update(
-            map(find_storage, filter(torch.is_tensor, iterate_leaf_values(batch)))
-        )
+        tensors = filter(torch.is_tensor, iterate_leaf_values(batch))
+        self._log.varying.update(map(find_storage, tensors))
         return batch
 
     def _read_attributes(self) -> dict[str, Any]:
@@ -321,7 +311,6 @@ def find_storage(tensor: Tensor) -> Any:
 
     Sparse tensors have no single storage, and all give the same placeholder.
     """
-    # All sparse tensors count as one.
     return tensor.untyped_storage() if tensor.layout == torch.strided else Tensor
 
 
@@ -348,18 +337,18 @@ class StorageAccessLog(LightweightDispatchMode):
         kwargs = kwargs or {}
         name = operation.__name__.partition(".")[0]
         reads_shape_only = name.startswith("new_") or name.endswith("_like")
-        read = [] if reads_shape_only else list_storages([*args, *kwargs.values()])
+        read = [] if reads_shape_only else _list_storages([*args, *kwargs.values()])
         result = operation(*args, **kwargs)
-        written = list_storages(_find_written_arguments(operation, args, kwargs))
+        written = _list_storages(_find_written_arguments(operation, args, kwargs))
         self.read.update(read)
         self.written.update(written)
         is_random = torch.Tag.nondeterministic_seeded in operation.tags
         if is_random or any(one in self.varying for one in read):
-            self.varying.update(written + list_storages(result))
+            self.varying.update(written + _list_storages(result))
         return result
 
 
-class TensorValueReadDetector(TorchFunctionMode):
+class _TensorValueReadDetector(TorchFunctionMode):
     """Detects whether user code reads tensor values in Python, and so may branch on them.
 
     Attributes:
@@ -380,16 +369,11 @@ class TensorValueReadDetector(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def is_batch_norm_update(operation: Any, args: Any) -> bool:
-    """Return whether a dispatched torch operation updates BatchNorm's running statistics."""
-    is_forward = operation.__name__.endswith("_batch_norm.default")
-    # The arguments are the running mean, `training` and the momentum.
-    return is_forward and args[3] is not None and args[5] and args[6] != 0
-
-
 def _find_written_arguments(operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     """Return the tensor or tensors that a torch operation modifies in place; None if none."""
-    if is_batch_norm_update(operation, args):
+    is_batch_norm = operation.__name__.endswith("_batch_norm.default")
+    # The arguments are the running mean, `training` and the momentum.
+    if is_batch_norm and args[3] is not None and args[5] and args[6] != 0:
         return args[3:5]
     is_in_place = "_." in operation.__name__ and is_mutating_operation(operation)
     if is_in_place and torch.Tag.inplace_view not in operation.tags:
@@ -397,7 +381,7 @@ def _find_written_arguments(operation: Any, args: Any, kwargs: dict[str, Any]) -
     return kwargs.get("out")
 
 
-def list_storages(value: Any) -> list[Any]:
+def _list_storages(value: Any) -> list[Any]:
     """Return the storages of a tensor, or of the tensors in nested lists."""
     return [*map(find_storage, list_tensors(value))]
 
@@ -414,7 +398,7 @@ class _AlignedKernelInputLog(LightweightDispatchMode):
     ) -> Any:
         kwargs = kwargs or {}
         if _ALIGNED_KERNELS.search(operation.__name__):
-            self.read.update(list_storages([*args, *kwargs.values()]))
+            self.read.update(_list_storages([*args, *kwargs.values()]))
         return operation(*args, **kwargs)
 
 

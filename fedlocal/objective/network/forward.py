@@ -54,7 +54,12 @@ class Task:
 
     def run(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
         """Call the model; return (output, targets), or (loss, empty) if `forward` gives a loss."""
-        output, targets = self._call_forward(model, batch)
+        if self.forward is None:
+            output, targets = _call_with_batch_inputs(model, batch)
+        else:
+            with _preserve_train_eval_modes(model):
+                result = self.forward(model, batch)
+            output, targets = self._unpack_result(result)
         if self.check is not None and not is_precomputed_loss(output, targets):
             try:
                 self.check(output, targets)
@@ -64,12 +69,8 @@ class Task:
                 ) from None
         return output, targets
 
-    def _call_forward(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
-        """Call the user's `forward`, or else the model; return (output, targets) as in `run`."""
-        if self.forward is None:
-            return _call_with_batch_inputs(model, batch)
-        with _preserve_train_eval_modes(model):
-            result = self.forward(model, batch)
+    def _unpack_result(self, result: Any) -> tuple[Any, Any]:
+        """Validate what the user's `forward` returned; return (output, targets) as in `run`."""
         if isinstance(result, Tensor) and result.dim() == 0 and result.is_floating_point():
             return result, result.new_empty(0)
         is_pair = isinstance(result, tuple | list) and len(result) == 2

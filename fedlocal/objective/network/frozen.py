@@ -1,10 +1,9 @@
 """Share a model's frozen and quantized parameters between its copies, and detect their changes.
 
-Share the quantized weights of bitsandbytes between copies of a model, without importing it.
-
-A quantized parameter holds integer codes, and has their scales in attributes. The first call of an
-8-bit layer moves these attributes to the layer's `state`, so two copies of a layer may share the
-memory of a parameter, but never the object.
+The quantized weights are those of bitsandbytes, which is never imported. A quantized parameter
+holds integer codes, and has their scales in attributes. The first call of an 8-bit layer moves
+these attributes to the layer's `state`, so two copies of a layer may share the memory of a
+parameter, but never the object.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -64,11 +63,8 @@ def copy_sharing_frozen(model: nn.Module, unshared_names: Collection[str] = ()) 
     `unshared_names` names frozen parameters that will be modified, and are therefore copied as
     well.
     """
-    shared = (
-        one
-        for name, one in find_shareable_frozen_parameters(model).items()
-        if name not in unshared_names
-    )
+    frozen = find_shareable_frozen_parameters(model)
+    shared = (one for name, one in frozen.items() if name not in unshared_names)
     return deepcopy(model, make_weight_sharing_memo(shared))
 
 
@@ -80,11 +76,8 @@ def clone_shared_frozen_parameters(model: nn.Module, original: nn.Module) -> Non
     addresses = {
         p.data_ptr() for p in original.parameters() if _can_share_memory(p) and not is_quantized(p)
     }
-    shared = [
-        one
-        for one in find_shareable_frozen_parameters(model).values()
-        if one.data_ptr() in addresses
-    ]
+    frozen = find_shareable_frozen_parameters(model)
+    shared = [one for one in frozen.values() if one.data_ptr() in addresses]
     if has_memory_to_copy(shared):
         for parameter in shared:
             parameter.data = parameter.data.clone()
@@ -172,7 +165,7 @@ class FrozenParameterGuard(LightweightDispatchMode):
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
         self._spans = {
-            name: _get_address_range(one)
+            name: range(one.data_ptr(), one.data_ptr() + one.nbytes)
             for name, one in find_shareable_frozen_parameters(model).items()
         }
         self.changed: list[str] = []
@@ -182,14 +175,13 @@ class FrozenParameterGuard(LightweightDispatchMode):
     ) -> Any:
         """Call the operation, on a copy of its target if that is part of a frozen parameter."""
         keywords = kwargs or {}
-        target = (
-            keywords.get("out", args[0] if args else None)
-            if is_mutating_operation(operation)
-            else None
-        )
-        if (name := next(self._find_owners(target), None)) is None:
+        target = keywords.get("out", args[0] if args else None)
+        is_write = is_mutating_operation(operation)
+        if not (is_write and isinstance(target, Tensor) and target.layout == torch.strided):
             return operation(*args, **keywords)
-        assert target is not None
+        owners = (name for name, span in self._spans.items() if target.data_ptr() in span)
+        if (name := next(owners, None)) is None:
+            return operation(*args, **keywords)
         copy = target.clone()
         if "out" in keywords:
             operation(*args, **keywords | {"out": copy})
@@ -198,16 +190,6 @@ class FrozenParameterGuard(LightweightDispatchMode):
         if not torch.equal(copy, target):
             self.changed.append(name)
         return target
-
-    def _find_owners(self, target: Any) -> Iterator[str]:
-        """Yield the names of the frozen parameters whose memory contains the tensor `target`."""
-        if isinstance(target, Tensor) and target.layout == torch.strided:
-            yield from (name for name, span in self._spans.items() if target.data_ptr() in span)
-
-
-def _get_address_range(tensor: Tensor) -> range:
-    """Return the range of memory addresses that a contiguous tensor occupies."""
-    return range(tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes)
 
 
 def is_quantized(tensor: Any) -> bool:
@@ -239,7 +221,7 @@ def find_8_bit_states(model: nn.Module) -> dict[str, Any]:
     }
 
 
-def list_quantization_tensors(parameter: Tensor) -> list[Tensor]:
+def _list_quantization_tensors(parameter: Tensor) -> list[Tensor]:
     """Return a bitsandbytes parameter followed by its auxiliary tensors, such as its scales."""
     values = [one for one in vars(parameter).values() if not isinstance(one, nn.Module)]
     return [parameter, *(one for one in iterate_leaf_values(values) if isinstance(one, Tensor))]
@@ -253,7 +235,7 @@ def make_quantized_memo(tensors: Iterable[Any]) -> dict[Any, Any]:
     """
     parameters = [*filter(is_quantized, tensors)]
     memo = build_storage_sharing_memo(
-        held for one in parameters for held in list_quantization_tensors(one)
+        held for one in parameters for held in _list_quantization_tensors(one)
     )
     for parameter in parameters:
         alias = memo[id(parameter)] = parameter.data.as_subclass(type(parameter))
@@ -269,7 +251,13 @@ def initialize_quantized_layers(model: nn.Module) -> nn.Module:
     """Initialize quantized layers in place so that calls do not modify them; return the model."""
     for layer in find_quantized_layers(model).values():
         if hasattr(layer, "init_8bit_state"):
-            _initialize_8_bit_state(layer)
+            # The first call would move the int8 weights and their scales into `layer.state`.
+            if layer.weight.CB is not None:
+                layer.init_8bit_state()
+            if layer.state.SCB is not None:
+                # Moving a model leaves both on the previous device.
+                layer.state.CB = layer.weight.data
+                layer.state.SCB = layer.state.SCB.to(layer.weight.device)
         if hasattr(layer, "support_avx512bf16_for_cpu"):
             # An evaluation would repack the weight in a format that has no backward pass.
             layer.support_avx512bf16_for_cpu = False
@@ -277,20 +265,6 @@ def initialize_quantized_layers(model: nn.Module) -> nn.Module:
         # This hook precedes that of bitsandbytes, which refuses an averaged `weight_format`.
         register_quantized_load_hook(model)
     return model
-
-
-def _initialize_8_bit_state(layer: Any) -> None:
-    """Move an 8-bit bitsandbytes layer's int8 weights and scales into `layer.state`.
-
-    The layer would otherwise do this in its first call. Both end up on the device of
-    `layer.weight`.
-    """
-    if layer.weight.CB is not None:
-        layer.init_8bit_state()
-    if layer.state.SCB is not None:
-        # Moving a model leaves both on the previous device.
-        layer.state.CB = layer.weight.data
-        layer.state.SCB = layer.state.SCB.to(layer.weight.device)
 
 
 def register_quantized_load_hook(module: nn.Module) -> None:
@@ -324,27 +298,21 @@ def _list_quantized_entries(layer: nn.Module) -> Iterator[tuple[str, Tensor]]:
 def _skip_quantized_weights_on_load(
     module: nn.Module, state_dict: dict[str, Any], prefix: str, *_: Any
 ) -> None:
-    """Pre-hook of `load_state_dict` that keeps the weights of all quantized layers unchanged."""
-    for name, layer in find_quantized_layers(module).items():
-        _skip_layer_entries(layer, state_dict, prefix + f"{name}.".lstrip("."))
-
-
-def _skip_layer_entries(layer: nn.Module, state_dict: dict[str, Any], prefix: str) -> None:
-    """Edit a `state_dict` in place so that loading it leaves one quantized layer's weight as is.
-
-    The layer's quantization entries, whose keys start with `prefix`, are removed, and its `weight`
-    entry is set to its current weight.
+    """Edit a `state_dict` in place so that loading it leaves all quantized weights as they are.
 
     Raises:
-        HookError: An entry differs from the layer's current value.
+        HookError: An entry differs from a quantized layer's current value.
     """
-    for key, current in _list_quantized_entries(layer):
-        if not _is_equal_up_to_rounding(state_dict.pop(prefix + key, current), current):
-            raise HookError(
-                f"load_state_dict got other values for {prefix}{key}, but a quantized layer cannot"
-                " change; load only the trained tensors, or build the model from that base"
-            )
-    state_dict[f"{prefix}weight"] = layer.weight
+    for name, layer in find_quantized_layers(module).items():
+        path = prefix + f"{name}.".lstrip(".")
+        for key, current in _list_quantized_entries(layer):
+            if not _is_equal_up_to_rounding(state_dict.pop(path + key, current), current):
+                raise HookError(
+                    f"load_state_dict got other values for {path}{key}, but a quantized layer"
+                    " cannot change; load only the trained tensors, or build the model from that"
+                    " base"
+                )
+        state_dict[f"{path}weight"] = layer.weight
 
 
 def _is_equal_up_to_rounding(loaded: Tensor, current: Tensor) -> bool:
@@ -399,7 +367,7 @@ class QuantizedBase:
 
     def _compute_checksums(self, name: str) -> list[int]:
         """Return checksums of the codes and scales of the quantized parameter `name`."""
-        tensors = list_quantization_tensors(self._module.get_parameter(name))
+        tensors = _list_quantization_tensors(self._module.get_parameter(name))
         layer = self._module.get_submodule(name.rpartition(".")[0])
         tensors += [one.SCB for one in find_8_bit_states(layer).values() if one.SCB is not None]
         return [compute_tensor_checksum(one.detach()) for one in tensors]

@@ -1,10 +1,8 @@
 """Apply the settings `frozen_dtype` and `gradient_checkpointing` to a model.
 
-Gradient checkpointing of the layers of Transformers models.
-
 Transformers' own checkpointing would draw other dropout masks in the backward pass, because it
 restores torch's generators and a run derives its random numbers from a key. It is also off in eval
-mode, in which the checks before a run record a graph too.
+mode, in which the checks before a run record a graph too. So `RecomputingForward` replaces it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -72,7 +70,11 @@ def apply_memory_options(
     model = unwrap_compiled(copy_model_sharing_frozen(model, shared=model.parameters()))
     if gradient_checkpointing:
         enable_gradient_checkpointing(model)
-        disable_kv_caches(model)
+        # Transformers models then create a key-value cache only if a call asks for one.
+        configs: list[Any] = [vars(module).get("config") for module in model.modules()]
+        for config in configs:
+            if getattr(config, "use_cache", False):
+                config.use_cache = False
     if storage is None:
         return model
     freeze_parameters(model, frozen)
@@ -93,7 +95,11 @@ def describe_memory_options(model: nn.Module) -> str:
 
 def enable_gradient_checkpointing(model: nn.Module) -> None:
     """Turn on gradient checkpointing in place, or warn that the model has no layers for it."""
-    if not wrap_checkpointable_layers(model):
+    layers = [*_find_checkpointable_layers(model)]
+    for layer in layers:
+        if RecomputingForward.find(layer) is None:
+            RecomputingForward(layer).install()
+    if not layers:
         log.warning(
             "gradient_checkpointing has no effect: the model has no layers of Transformers that"
             " support it; model=gpt has model.checkpointing=true, and accumulate= saves memory"
@@ -165,27 +171,6 @@ class RecomputingForward(ForwardWrapper):
                 return forward(*inputs, **kwargs)
 
         return checkpoint(run, *args, use_reentrant=False)
-
-
-def wrap_checkpointable_layers(model: nn.Module) -> bool:
-    """Turn on gradient checkpointing, in place, for all Transformers layers that support it.
-
-    Returns:
-        Whether the model has any such layer.
-    """
-    layers = [*_find_checkpointable_layers(model)]
-    for layer in layers:
-        if RecomputingForward.find(layer) is None:
-            RecomputingForward(layer).install()
-    return bool(layers)
-
-
-def disable_kv_caches(model: nn.Module) -> None:
-    """Keep Transformers models from creating a key-value cache, unless a call asks for one."""
-    configs: list[Any] = [vars(module).get("config") for module in model.modules()]
-    for config in configs:
-        if getattr(config, "use_cache", False):
-            config.use_cache = False
 
 
 def _find_checkpointable_layers(module: nn.Module) -> Iterator[nn.Module]:

@@ -1,19 +1,11 @@
-"""Copy a user's model to the device, and select its frozen and personalized parameters.
+"""Check and copy a user's model, and select its frozen and personalized parameters.
 
-Unwrap modules that `torch.compile` has wrapped.
+The run's copy has no `torch.compile`: the compiler fails on the tensors of many clients, or takes
+minutes, and a run compiles whole steps.
 
-The compiler fails on the tensors of many clients, or takes minutes; a run compiles whole steps.
-
-Evaluate models that keep values between calls in eval mode, such as cached attention biases.
-
-A run evaluates many sets of parameters with one module, so a value that the module derived from one
-set would enter the outputs of the next. Such a model is evaluated on a new copy of its modules in
-every call, which is switched to eval mode once it has the parameters.
-
-Keep Transformers models from replacing their layers with downloaded kernels.
-
-From version 5.27 a loaded model does so by default, for its present device, at each change between
-`train()` and `eval()`. Such kernels are made neither for `torch.vmap` nor for tracing.
+A run evaluates many sets of parameters with one module, so a value that the module keeps between
+calls in eval mode, such as a cached attention bias, would enter the outputs of the next set. Such a
+model is evaluated on a new copy in every call (`copy_for_one_evaluation`).
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -21,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from itertools import chain
 from types import FunctionType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -44,10 +36,6 @@ from fedlocal.utils.machine.device import has_float64
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.torch_private import has_forward_hook, has_gradient_hook
 from fedlocal.vectors.trees import ParamSpec
-
-if TYPE_CHECKING:
-    pass
-
 
 # Bytes of frozen parameters up to which a run has its own copy, which the caller cannot change.
 _MAX_COPIED_BYTES = 16 << 20
@@ -80,17 +68,20 @@ def check_model(model: Any) -> None:
             fix = "build the model and load these tensors with load_state_dict()"
         raise ValueError(f"model must be a torch.nn.Module, got {shown}; {fix}")
     for name, module in model.named_modules():
-        _reject_unsupported_wrapper(
-            f"the module {name} of the model" if name else "the model", module
-        )
+        description = f"the module {name} of the model" if name else "the model"
+        _reject_unsupported_wrapper(description, module)
     for name, parameter in model.named_parameters():
         if isinstance(parameter, nn.parameter.UninitializedParameter):
             raise ValueError(
                 f"the parameter {name} is lazy and has no shape yet; call the model once on a"
                 " batch before it is given to fedlocal"
             )
-        if parameter.requires_grad:
-            _reject_gradient_hooks(name, parameter)
+        if parameter.requires_grad and has_gradient_hook(parameter):
+            raise ValueError(
+                f"the parameter {name} has a hook on its gradient, which a copy of the model does"
+                " not keep; write it into forward: torch.where(mask, w, w.detach()) masks the"
+                " gradient of w"
+            )
     for name, tensor in chain(model.named_parameters(), model.named_buffers()):
         if tensor.is_meta:
             raise ValueError(
@@ -120,15 +111,6 @@ def _reject_unsupported_wrapper(module_description: str, module: nn.Module) -> N
             f"{module_description} got a hook after torch.compile, which a copy does not keep and"
             " the run does not call; register it before torch.compile",
             stacklevel=2,
-        )
-
-
-def _reject_gradient_hooks(name: str, parameter: nn.Parameter) -> None:
-    """Raise ValueError if a parameter has a gradient hook, which a copy would lose."""
-    if has_gradient_hook(parameter):
-        raise ValueError(
-            f"the parameter {name} has a hook on its gradient, which a copy of the model does not"
-            " keep; write it into forward: torch.where(mask, w, w.detach()) masks the gradient of w"
         )
 
 
@@ -187,24 +169,16 @@ def copy_model_to_device(
 ) -> nn.Module:
     """Return a copy of a model on a device and in a dtype, with `torch.compile` removed.
 
-    Args:
-        model: The model, which is not modified.
-        device: The device of the copy.
-        dtype: The dtype of the copy's floating-point tensors; None keeps their dtypes. Quantized
-            parameters and those stored in `frozen_dtype` are never cast.
-        reused_parameters: Parameters whose memory the copy reuses, unless they must be moved or
-            cast. Quantized parameters are always treated this way.
+    With `dtype` None the tensors keep their dtypes; quantized parameters and those stored in
+    `frozen_dtype` always do. The copy reuses the memory of `reused_parameters` and of quantized
+    parameters, unless they must be moved or cast.
 
     Raises:
         ValueError: A tensor is in float64, which the device does not support.
     """
     reused_parameters = {*reused_parameters, *filter(is_quantized, model.parameters())}
-    copied = cast_model(
-        disable_hub_kernels(
-            unwrap_compiled(copy_model_sharing_frozen(model, shared=reused_parameters))
-        ),
-        dtype,
-    )
+    copied = unwrap_compiled(copy_model_sharing_frozen(model, shared=reused_parameters))
+    copied = cast_model(disable_hub_kernels(copied), dtype)
     dtypes = {tensor.dtype for tensor in chain(copied.parameters(), copied.buffers())}
     if dtypes & {torch.float64, torch.complex128} and not has_float64(device):
         raise ValueError(
@@ -221,14 +195,75 @@ def copy_with_separate_parameters(model: nn.Module) -> nn.Module:
     parameters.
     """
     is_large = count_frozen_bytes(model) > _MAX_COPIED_BYTES
-    shared = [
-        one
-        for one in find_shareable_frozen_parameters(model).values()
-        if is_large or is_quantized(one)
-    ]
+    frozen = find_shareable_frozen_parameters(model)
+    shared = [one for one in frozen.values() if is_large or is_quantized(one)]
     thawed = ((one, dtype) for one, dtype in list_upcast_parameters(model) if one.requires_grad)
     widened = {id(one): nn.Parameter(one.detach().to(dtype)) for one, dtype in thawed}
     return deepcopy(model, make_weight_sharing_memo(shared) | widened)
+
+
+def copy_model_sharing_frozen(
+    model: nn.Module,
+    uncopied_tensors: Sequence[Tensor] = (),
+    shared: Iterable[nn.Parameter] | None = None,
+) -> nn.Module:
+    """Deep-copy a model; by default the copy shares the memory of the frozen parameters.
+
+    `shared` gives other parameters to share instead. The copy references `uncopied_tensors`
+    themselves.
+
+    Raises:
+        ValueError: The model cannot be copied.
+    """
+    memo = make_weight_sharing_memo(
+        find_shareable_frozen_parameters(model).values() if shared is None else shared
+    )
+    try:
+        return deepcopy(model, memo | {id(tensor): tensor for tensor in uncopied_tensors})
+    except (RuntimeError, TypeError) as error:
+        attributes = snapshot_python_attributes(model).items()
+        computed = (path for path, one in attributes if isinstance(one, Tensor) and not one.is_leaf)
+        name = next(computed, None)
+        if name is None:
+            first_line = (str(error).splitlines() or [""])[0]
+            raise ValueError(f"the model cannot be copied: {first_line}") from error
+        raise ValueError(
+            f"the model cannot be copied with the attribute {name}, which was computed from its"
+            " parameters: remove the attribute, or detach it; torch.nn.utils.parametrizations has a"
+            " weight_norm and a spectral_norm that compute the weight in forward"
+        ) from error
+
+
+def copy_sharing_tensors(model: nn.Module) -> nn.Module:
+    """Return a copy of a model that shares the original's parameters and buffers."""
+    tensors = chain(model.parameters(), model.buffers())
+    return deepcopy(model, {id(t): t for t in tensors} | make_quantized_memo(model.parameters()))
+
+
+def copy_model_sharing_parameters(model: nn.Module) -> nn.Module:
+    """Return a deep copy of a model that shares the parameters of the original.
+
+    Buffers are copied, because `forward` may write to them. The copy is briefly switched to train
+    mode, which by convention clears caches of eval mode.
+    """
+    memo = {id(parameter): parameter for parameter in model.parameters()}
+    copied = deepcopy(model, memo | make_quantized_memo(model.parameters()))
+    with use_train_mode(copied):
+        return copied
+
+
+def copy_for_one_evaluation(model: nn.Module) -> nn.Module:
+    """Return a fresh copy of a model in eval mode, for a single call with other parameters.
+
+    A model that overrides `train()` enters eval mode only after it has received the parameters, so
+    that whatever it caches is derived from them.
+    """
+    copied = copy_model_sharing_parameters(model)
+    if has_custom_train_method(copied):
+        modes = ExitStack()
+        modes.enter_context(use_train_mode(copied))
+        copied.register_forward_pre_hook(lambda *_: modes.close(), prepend=True)
+    return copied
 
 
 def cast_model(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
@@ -288,14 +323,7 @@ def map_canonical_names(model: nn.Module) -> dict[str, str]:
 def split_shared_and_personal(
     model: nn.Module, personal_patterns: Sequence[str]
 ) -> tuple[ParamSpec, ParamSpec]:
-    """Split a model's trained parameters into shared and personal ones.
-
-    Args:
-        model: The model.
-        personal_patterns: Name patterns of the parameters that each client keeps to itself.
-
-    Returns:
-        The flat-vector layouts of the shared parameters and of the personal parameters.
+    """Return the flat-vector layouts of a model's shared and of its personal trained parameters.
 
     Raises:
         ValueError: No trained parameter is left to share, or `personal_patterns` matches only
@@ -303,7 +331,13 @@ def split_shared_and_personal(
     """
     trained = [name for name, p in model.named_parameters() if p.requires_grad]
     if not trained:
-        raise ValueError(_describe_untrainable_model(model))
+        frozen = next((name for name, _ in model.named_parameters()), None)
+        if frozen is None:
+            raise ValueError("the model has no parameters; nothing would be trained")
+        raise ValueError(
+            f"all parameters of the model are frozen ({frozen}, ...) and nothing would be trained;"
+            " leave some out of frozen=, or set requires_grad_(True)"
+        )
     matched = select_parameter_names(model, "personal", personal_patterns)
     personal_names = set(matched).intersection(trained)
     if matched and not personal_names:
@@ -329,20 +363,37 @@ def set_train_mode(model: nn.Module, eval_modules: Sequence[str]) -> nn.Module:
     return model
 
 
-def copy_sharing_tensors(model: nn.Module) -> nn.Module:
-    """Return a copy of a model that shares the original's parameters and buffers."""
-    tensors = chain(model.parameters(), model.buffers())
-    return deepcopy(model, {id(t): t for t in tensors} | make_quantized_memo(model.parameters()))
+@contextmanager
+def use_train_mode(model: nn.Module) -> Iterator[None]:
+    """Put a model into train mode inside the context; restore each layer's mode afterwards.
+
+    Callers replace parameters inside this context: by convention `train()` clears the values that a
+    model has cached in eval mode, and `eval()` may compute them again.
+    """
+    modes = [(layer, layer.training) for layer in model.modules()]
+    was_training = model.training
+    model.train()
+    yield
+    model.train(was_training)
+    for layer, training in modes:
+        layer.training = training
 
 
-def _describe_untrainable_model(model: nn.Module) -> str:
-    """Return the error message for a model that has no parameters, or only frozen ones."""
-    frozen = next((name for name, _ in model.named_parameters()), None)
-    if frozen is None:
-        return "the model has no parameters; nothing would be trained"
-    return (
-        f"all parameters of the model are frozen ({frozen}, ...) and nothing would be trained;"
-        " leave some out of frozen=, or set requires_grad_(True)"
+def has_custom_train_method(model: nn.Module) -> bool:
+    """Return whether any layer overrides `nn.Module.train`."""
+    return any(type(layer).train is not nn.Module.train for layer in model.modules())
+
+
+def has_only_builtin_layers(model: nn.Module) -> bool:
+    """Return whether all layers come from torch or fedlocal, and so cache nothing between calls.
+
+    A layer with a forward hook or a replaced `forward` does not count as built in.
+    """
+    return all(
+        type(layer).__module__.startswith(("torch.nn.modules.", "fedlocal.models."))
+        and "forward" not in vars(layer)
+        and not has_forward_hook(layer)
+        for layer in model.modules()
     )
 
 
@@ -391,118 +442,16 @@ def is_compiled(module: nn.Module) -> bool:
     return type(module).__name__ == "OptimizedModule" and hasattr(module, ORIGINAL_MODULE_ATTRIBUTE)
 
 
-def copy_model_sharing_frozen(
-    model: nn.Module,
-    uncopied_tensors: Sequence[Tensor] = (),
-    shared: Iterable[nn.Parameter] | None = None,
-) -> nn.Module:
-    """Deep-copy a model; by default the copy shares the memory of the frozen parameters.
-
-    Args:
-        model: The model.
-        uncopied_tensors: Tensors that the copy references instead of copying them.
-        shared: Parameters whose memory the copy shares; None for the frozen parameters.
-
-    Raises:
-        ValueError: The model cannot be copied.
-    """
-    memo = make_weight_sharing_memo(
-        find_shareable_frozen_parameters(model).values() if shared is None else shared
-    )
-    try:
-        return deepcopy(model, memo | {id(tensor): tensor for tensor in uncopied_tensors})
-    except (RuntimeError, TypeError) as error:
-        name = _find_non_leaf_attribute(model)
-        if name is None:
-            first_line = (str(error).splitlines() or [""])[0]
-            raise ValueError(f"the model cannot be copied: {first_line}") from error
-        raise ValueError(
-            f"the model cannot be copied with the attribute {name}, which was computed from its"
-            " parameters: remove the attribute, or detach it; torch.nn.utils.parametrizations has a"
-            " weight_norm and a spectral_norm that compute the weight in forward"
-        ) from error
-
-
-def _find_non_leaf_attribute(model: nn.Module) -> str | None:
-    """Return the name of a model attribute that is a non-leaf tensor and so breaks `deepcopy`."""
-    found = snapshot_python_attributes(model).items()
-    return next((path for path, one in found if isinstance(one, Tensor) and not one.is_leaf), None)
-
-
-def has_only_builtin_layers(model: nn.Module) -> bool:
-    """Return whether all layers come from torch or fedlocal, and so cache nothing between calls.
-
-    A layer with a forward hook or a replaced `forward` does not count as built in.
-    """
-    return all(
-        type(layer).__module__.startswith(("torch.nn.modules.", "fedlocal.models."))
-        and "forward" not in vars(layer)
-        and not has_forward_hook(layer)
-        for layer in model.modules()
-    )
-
-
-def copy_model_sharing_parameters(model: nn.Module) -> nn.Module:
-    """Return a deep copy of a model that shares the parameters of the original.
-
-    Buffers are copied, because `forward` may write to them. The copy is briefly switched to train
-    mode, which by convention clears caches of eval mode.
-    """
-    memo = {id(parameter): parameter for parameter in model.parameters()}
-    copied = deepcopy(model, memo | make_quantized_memo(model.parameters()))
-    with use_train_mode(copied):
-        return copied
-
-
-@contextmanager
-def use_train_mode(model: nn.Module) -> Iterator[None]:
-    """Put a model into train mode inside the context; restore each layer's mode afterwards.
-
-    Callers replace parameters inside this context: by convention `train()` clears the values that a
-    model has cached in eval mode, and `eval()` may compute them again.
-    """
-    modes = [(layer, layer.training) for layer in model.modules()]
-    was_training = model.training
-    model.train()
-    yield
-    model.train(was_training)
-    for layer, training in modes:
-        layer.training = training
-
-
-def has_custom_train_method(model: nn.Module) -> bool:
-    """Return whether any layer overrides `nn.Module.train`."""
-    return any(type(layer).train is not nn.Module.train for layer in model.modules())
-
-
-def copy_for_one_evaluation(model: nn.Module) -> nn.Module:
-    """Return a fresh copy of a model in eval mode, for a single call with other parameters.
-
-    A model that overrides `train()` enters eval mode only after it has received the parameters, so
-    that whatever it caches is derived from them.
-    """
-    copied = copy_model_sharing_parameters(model)
-    if has_custom_train_method(copied):
-        modes = ExitStack()
-        modes.enter_context(use_train_mode(copied))
-        copied.register_forward_pre_hook(lambda *_: modes.close(), prepend=True)
-    return copied
-
-
 def disable_hub_kernels(model: nn.Module) -> nn.Module:
-    """Stop Transformers models from using kernels downloaded from the Hugging Face Hub.
+    """Stop Transformers models from using kernels from the Hugging Face Hub; return `model`.
 
-    Such kernels are not made for `torch.vmap` or tracing. `model` and its submodules are changed in
-    place, and `model` is returned.
+    From version 5.27 a loaded model does so by default, for its present device, at each change
+    between `train()` and `eval()`. Such kernels are made neither for `torch.vmap` nor for tracing.
     """
     modules: list[Any] = [*model.modules()]
     for module in modules:
+        base_modules = {base.__module__ for base in type(module).__mro__}
         # A wrapper may forward reads of the attribute to the inner model, but not assignments.
-        if _is_transformers_model(module) and getattr(module, "use_kernels", False):
+        if "transformers.modeling_utils" in base_modules and getattr(module, "use_kernels", False):
             module.use_kernels = False
     return model
-
-
-def _is_transformers_model(module: nn.Module) -> bool:
-    """Return whether a module is a Hugging Face Transformers model, without importing it."""
-    return any(base.__module__ == "transformers.modeling_utils" for base in type(module).__mro__)

@@ -223,18 +223,21 @@ class _UpcastingMode(TorchFunctionMode):
                 "forward writes to a frozen parameter, and frozen_dtype would lose that change;"
                 " compute a new tensor instead, or keep the values in a buffer"
             )
-        if not self._has_stored_parameter(args) and not self._has_stored_parameter(
-            [*keywords.values()]
-        ):
+        if not self._has_stored_parameter([*args, *keywords.values()]):
             return function(*args, **keywords)
         if getattr(function, "__self__", None) is Tensor.dtype:
             return self._dtype
-        if _is_metadata_or_indexing_op(function, keywords):
+        is_lookup = function is F.embedding and keywords.get("max_norm") is None
+        if is_lookup or getattr(function, "__name__", "") in _ACCESSOR_NAMES:
             result = function(*args, **keywords)
-            is_part = isinstance(result, Tensor) and result.dtype == self._storage
-            return (
-                self._upcast_slice(result, _is_view_access(function, args)) if is_part else result
-            )
+            if not (isinstance(result, Tensor) and result.dtype == self._storage):
+                return result
+            part = result.to(self._dtype)
+            index = args[1] if len(args) > 1 and isinstance(args[1], tuple) else args[1:]
+            if not is_lookup and not any(isinstance(one, Tensor | list) for one in index):
+                # The model takes this copy for a view, so writes to it are refused.
+                setattr(part, _IS_VIEW, True)
+            return part
         if function is F.linear and not keywords and self._is_frozen_matrix(args[1]):
             return self._apply_linear(*args)
         if function is torch.addmm and not keywords and self._is_frozen_matrix(args[2]):
@@ -258,13 +261,6 @@ class _UpcastingMode(TorchFunctionMode):
             return type(value)(map(self._upcast, value))
         return value.to(self._dtype) if self._has_stored_parameter(value) else value
 
-    def _upcast_slice(self, part: Tensor, is_view: bool) -> Tensor:
-        """Upcast a slice of a parameter; mark a view's copy, so that writes to it are refused."""
-        converted = part.to(self._dtype)
-        if is_view:
-            setattr(converted, _IS_VIEW, True)
-        return converted
-
     def _apply_linear(self, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
         """Compute `F.linear` with a 16-bit weight, upcasting one block of rows at a time."""
         device = x.device.type
@@ -280,27 +276,9 @@ def _find_written_argument(function: Any, args: Any, kwargs: dict[str, Any]) -> 
     if function is F.embedding and kwargs.get("max_norm") is not None:
         return args[1]
     name = getattr(function, "__name__", "")
-    is_in_place = (
-        name.endswith("_") and not name.endswith("__") and name not in _VALUE_PRESERVING_NAMES
-    )
+    has_suffix = name.endswith("_") and not name.endswith("__")
+    is_in_place = has_suffix and name not in _VALUE_PRESERVING_NAMES
     return args[0] if args and (is_in_place or name in _IN_PLACE_NAMES) else kwargs.get("out")
-
-
-def _is_view_access(function: Any, args: Any) -> bool:
-    """Return whether an indexing or attribute access returns a view and not a copy."""
-    index = args[1] if len(args) > 1 and isinstance(args[1], tuple) else args[1:]
-    return function is not F.embedding and not any(isinstance(one, Tensor | list) for one in index)
-
-
-def _is_metadata_or_indexing_op(function: Any, kwargs: dict[str, Any]) -> bool:
-    """Return whether a torch function only accesses a tensor's metadata or selects elements.
-
-    Examples are `size`, indexing and embedding lookups. They do not need an upcast copy of the
-    whole parameter.
-    """
-    if function is F.embedding:
-        return kwargs.get("max_norm") is None
-    return getattr(function, "__name__", "") in _ACCESSOR_NAMES
 
 
 class _BlockwiseLinear(torch.autograd.Function):

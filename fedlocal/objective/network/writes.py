@@ -1,8 +1,12 @@
-"""Track the buffers, parameters and attributes that a model modifies during training."""
+"""Track the buffers, parameters and Python attributes that a model modifies during training.
+
+Snapshots of the attributes, and of the global and closure variables that the model's code names,
+reveal state that is kept outside of its tensors.
+"""
 
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -40,7 +44,7 @@ _MAX_ITEMS = 1024
 _MAX_DEPTH = 6
 _BASE_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
-# Items of a container that are read.
+# Items of a container in a global or closure variable that are read.
 _MAX_CONTAINER_ITEMS = 64
 
 
@@ -166,42 +170,18 @@ def refuse_stateful_attribute(path: str) -> None:
     )
 
 
-def copy_reassigned_parameters(
-    views: Mapping[str, Tensor], current_tensors: Mapping[str, Tensor]
-) -> None:
-    """Copy parameters whose `.data` was reassigned back into the flat parameter vectors.
-
-    Args:
-        views: Views of the flat vectors, by parameter name.
-        current_tensors: The model's tensors after the call, by name.
-    """
-    for name, view in views.items():
-        if current_tensors[name].data_ptr() != view.data_ptr():
-            view.detach().copy_(current_tensors[name].detach())
-
-
 def are_identical(a: Tensor, b: Tensor) -> bool:
     """Return whether two tensors have the same shape and values, treating NaNs as equal."""
     if a.layout != torch.strided:
-        return all(
-            map(
-                are_identical,
-                get_sparse_indices_and_values(a),
-                get_sparse_indices_and_values(b),
-                strict=False,
-            )
-        )
+        parts = map(get_sparse_indices_and_values, (a, b))
+        return all(map(are_identical, *parts, strict=False))
     return a.shape == b.shape and torch.allclose(
         a.detach(), b.detach().to(a.dtype), rtol=0, atol=0, equal_nan=True
     )
 
 
 def is_known_library_code(module_name: str) -> bool:
-    """Return whether a Python module is known library code, as opposed to a user's code.
-
-    The known libraries are the standard library, fedlocal, torch, torchvision, transformers, peft
-    and timm.
-    """
+    """Return whether a Python module is in the standard library or in one of `_LIBRARIES`."""
     package = module_name.partition(".")[0]
     return package in _LIBRARIES or package in sys.stdlib_module_names
 
@@ -240,10 +220,7 @@ def exclude_torchmetrics_paths(
 ) -> list[str]:
     """Return `paths` without those inside torchmetrics objects, which only serve logging.
 
-    Args:
-        model: The model.
-        paths: Paths of its attributes.
-        keeps_aggregates: Keep the paths inside running means and sums, which a loss may read.
+    `keeps_aggregates` keeps the paths inside running means and sums, which a loss may read.
     """
     prefixes = list[str]()
     for name, module in model.named_modules():
@@ -271,27 +248,20 @@ def restore_attributes_on_exit(model: nn.Module) -> Iterator[None]:
         yield
     finally:
         for holder, items in saved:
-            if [*map(id, _snapshot_container(holder))] != [*map(id, items)]:
-                _refill_container(holder, items)
+            if [*map(id, _snapshot_container(holder))] == [*map(id, items)]:
+                continue
+            holder.clear()
+            if isinstance(holder, dict):
+                holder.update(dict(zip(items, items[len(items) // 2 :], strict=False)))
+            elif isinstance(holder, set):
+                holder.update(items)
+            else:
+                holder.extend(items)
 
 
 def _snapshot_container(container: Any) -> list[Any]:
     """Return a flat snapshot of a container's items; for a dict, the keys and then the values."""
     return [*container, *container.values()] if isinstance(container, dict) else [*container]
-
-
-def _refill_container(container: Any, items: list[Any]) -> None:
-    """Replace the contents of a dict, set, list or deque in place with saved items.
-
-    For a dict, `items` holds all keys followed by all values.
-    """
-    container.clear()
-    if isinstance(container, dict):
-        container.update(dict(zip(items, items[len(items) // 2 :], strict=False)))
-    elif isinstance(container, set):
-        container.update(items)
-    else:
-        container.extend(items)
 
 
 def _walk_model_attributes(model: nn.Module) -> Iterator[tuple[str, Any]]:
@@ -313,11 +283,8 @@ def _walk_value(
 ) -> Iterator[tuple[str, Any]]:
     """Yield (path, value) for a value, and recursively for its items or attributes.
 
-    Args:
-        path: The value's path in the model, such as `encoder.cache[0]`.
-        value: The value to traverse.
-        visited_ids: Ids of the objects that are not entered again; updated in place.
-        max_depth: Number of nesting levels to descend.
+    An example of a path is `encoder.cache[0]`. The objects in `visited_ids`, which is updated in
+    place, are not entered again.
     """
     yield path, value
     if id(value) in visited_ids or max_depth == 0:

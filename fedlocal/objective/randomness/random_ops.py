@@ -1,6 +1,6 @@
 """Keyed streams of random numbers, and torch's common random functions on top of them.
 
-Any other random function uses torch's own generators (`seeded_random.py`).
+Any other random function uses torch's own generators (`seeding.py`).
 """
 
 import math
@@ -14,282 +14,6 @@ from torch import Tensor
 # The increment of splitmix64, 2^64 divided by the golden ratio, as a signed int64.
 GOLDEN = 0x9E3779B97F4A7C15 - (1 << 64)
 Shape = tuple[int, ...]
-
-
-def _dropout(
-    stream: KeyedStream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False
-):
-    """Implement `F.dropout` with reproducible random numbers from `stream`."""
-    return _apply_dropout(stream, input, p, training, inplace, tuple(input.shape))
-
-
-def _make_feature_dropout(batched_dims: int) -> Callable[..., Tensor]:
-    """Build a replacement for `F.dropout1d`, `2d` or `3d` that draws from a `KeyedStream`.
-
-    It drops whole channels. An input with at least `batched_dims` dimensions is read as [N, C,
-    ...], and one with fewer as [C, ...].
-    """
-
-    def draw(
-        stream: KeyedStream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False
-    ):
-        shape = _get_channel_mask_shape(input, batched_dims)
-        return _apply_dropout(stream, input, p, training, inplace, shape)
-
-    return draw
-
-
-def _get_channel_mask_shape(input: Tensor, batched_dims: int) -> Shape:
-    """Return the shape of a dropout mask that drops whole channels of `input`.
-
-    It is [N, C, 1, ...] if the input has at least `batched_dims` dimensions, and otherwise [C, 1,
-    ...], for an input without a batch axis.
-    """
-    lead = 1 if input.dim() < batched_dims else 2
-    return tuple(input.shape[:lead]) + (1,) * (input.dim() - lead)
-
-
-def _apply_dropout(
-    stream: KeyedStream, x: Tensor, p: float, training: bool, inplace: bool, mask_shape: Shape
-) -> Tensor:
-    """Apply dropout with a mask of this `mask_shape`, which is broadcast over `x`."""
-    _check_probability(p)
-    if not training or p == 0:
-        return x
-    scaled = stream.draw_keep_mask(x, p, mask_shape) * (0.0 if p == 1 else 1 / (1 - p))
-    return x.mul_(scaled) if inplace else x * scaled
-
-
-# SELU saturates at this value: -scale * alpha.
-SELU_SATURATION = -1.7580993408473766
-
-
-def _alpha_dropout(
-    stream: KeyedStream, input: Tensor, p: float = 0.5, training=False, inplace=False
-):
-    """Implement `F.alpha_dropout` with reproducible random numbers from `stream`."""
-    return _apply_alpha_dropout(stream, input, p, training, inplace, tuple(input.shape))
-
-
-def _feature_alpha_dropout(
-    stream: KeyedStream, input: Tensor, p: float = 0.5, training=False, inplace=False
-):
-    """Implement `F.feature_alpha_dropout` with reproducible random numbers from `stream`."""
-    shape = _get_channel_mask_shape(input, input.dim())
-    return _apply_alpha_dropout(stream, input, p, training, inplace, shape)
-
-
-def _apply_alpha_dropout(
-    stream: KeyedStream, x: Tensor, p: float, training: bool, inplace: bool, mask_shape: Shape
-):
-    """Apply alpha dropout, which keeps the mean and variance of SELU activations.
-
-    The mask is drawn from `stream` with the given `mask_shape`, and is broadcast over `x`.
-
-    Reference: Klambauer et al. Self-Normalizing Neural Networks. 2017.
-    https://arxiv.org/abs/1706.02515
-    """
-    _check_probability(p)
-    if not training or p == 0:
-        return x
-    kept = stream.draw_keep_mask(x, p, mask_shape)
-    a = 0.0 if p == 1 else ((1 - p) * (1 + p * SELU_SATURATION**2)) ** -0.5
-    result = a * (x * kept + SELU_SATURATION * (1 - kept)) - a * SELU_SATURATION * p
-    return x.copy_(result) if inplace else result
-
-
-def _scaled_dot_product_attention(
-    stream: KeyedStream,
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-    attn_mask: Tensor | None = None,
-    dropout_p: float = 0.0,
-    is_causal: bool = False,
-    scale: float | None = None,
-    enable_gqa: bool = False,
-) -> Tensor:
-    """Implement `F.scaled_dot_product_attention` with a dropout mask drawn from `stream`.
-
-    Without dropout, torch's own function is called. As in torch, a query for which all keys are
-    masked gives zeros.
-
-    Reference: Vaswani et al. Attention Is All You Need. 2017. https://arxiv.org/abs/1706.03762
-    """
-    # Leave it to torch to reject is_causal together with attn_mask.
-    if dropout_p == 0 or (is_causal and attn_mask is not None):
-        return F.scaled_dot_product_attention(
-            query, key, value, attn_mask, 0.0, is_causal, scale=scale, enable_gqa=enable_gqa
-        )
-    if enable_gqa:
-        groups = query.shape[-3] // key.shape[-3]
-        key, value = (t.repeat_interleave(groups, -3) for t in (key, value))
-    scores = query @ key.transpose(-2, -1) * (query.shape[-1] ** -0.5 if scale is None else scale)
-    if is_causal:
-        scores = scores.masked_fill(torch.ones_like(scores, dtype=torch.bool).triu(1), -math.inf)
-    if attn_mask is None:
-        return _dropout(stream, scores.softmax(-1), dropout_p) @ value
-    is_bool = attn_mask.dtype == torch.bool
-    scores = scores.masked_fill(~attn_mask, -math.inf) if is_bool else scores + attn_mask
-    all_masked = (scores == -math.inf).all(-1, keepdim=True)
-    # The gradient of a softmax without any finite score is NaN, whatever it is multiplied with.
-    weights = scores.masked_fill(all_masked, 0.0).softmax(-1).masked_fill(all_masked, 0.0)
-    return _dropout(stream, weights, dropout_p) @ value
-
-
-def _rand(stream: KeyedStream, *size: Any, **options: Any) -> Tensor:
-    """Implement `torch.rand` with reproducible random numbers from `stream`."""
-    shape, dtype = _parse_shape_and_dtype(size, options)
-    return stream.uniform(shape, dtype)
-
-
-def _randn(stream: KeyedStream, *size: Any, **options: Any) -> Tensor:
-    """Implement `torch.randn` with reproducible random numbers from `stream`."""
-    shape, dtype = _parse_shape_and_dtype(size, options)
-    return stream.normal(shape, dtype)
-
-
-def _rand_like(
-    stream: KeyedStream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any
-) -> Tensor:
-    """Implement `torch.rand_like` with reproducible random numbers from `stream`."""
-    return stream.uniform(tuple(input.shape), dtype or input.dtype)
-
-
-def _randn_like(
-    stream: KeyedStream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any
-) -> Tensor:
-    """Implement `torch.randn_like` with reproducible random numbers from `stream`."""
-    return stream.normal(tuple(input.shape), dtype or input.dtype)
-
-
-def _parse_shape_and_dtype(
-    size: tuple[Any, ...], options: dict[str, Any]
-) -> tuple[Shape, torch.dtype]:
-    """Return the shape and dtype of a call like `rand(2, 3)`, `rand((2, 3))` or `rand(size=s)`."""
-    shape = options.get("size", size[0] if len(size) == 1 and not _is_int(size[0]) else size)
-    return tuple(shape), options.get("dtype") or torch.get_default_dtype()
-
-
-def _is_int(value: Any) -> bool:
-    return isinstance(value, int | torch.SymInt)
-
-
-def _randint(
-    stream: KeyedStream, *args: Any, low: int = 0, dtype: torch.dtype | None = None, **kwargs: Any
-):
-    """Implement `torch.randint` with reproducible random numbers from `stream`."""
-    names = ("high", "size") if len(args) + len(kwargs.keys() & {"high", "size"}) < 3 else ()
-    kwargs |= dict(zip(names or ("low", "high", "size"), args, strict=False))
-    low = kwargs.get("low", low)
-    shape = tuple(kwargs["size"])
-    return (stream.draw_bits(shape) % (kwargs["high"] - low) + low).to(dtype or torch.int64)
-
-
-def _bernoulli(stream: KeyedStream, input: Tensor, p: float | None = None) -> Tensor:
-    """Implement `torch.bernoulli` with reproducible random numbers from `stream`."""
-    probability = input if p is None else p
-    return (stream.uniform(tuple(input.shape), torch.float32) < probability).to(input.dtype)
-
-
-def _make_inplace_sampler(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    """Build a replacement for an in-place sampling method such as `Tensor.uniform_`.
-
-    Args:
-        draw: Returns the new values when called as `draw(draw_uniform, stream, tensor, *args,
-            **kwargs)`, where `draw_uniform()` samples from [0, 1) in the tensor's shape.
-
-    Returns:
-        A function `fill(stream, tensor, *args, **kwargs)` that overwrites the tensor, using random
-        numbers from the `KeyedStream`.
-    """
-
-    def fill(stream: KeyedStream, tensor: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        dtype = tensor.dtype if tensor.is_floating_point() else torch.float32
-        values = draw(
-            lambda: stream.uniform(tuple(tensor.shape), dtype), stream, tensor, *args, **kwargs
-        )
-        return tensor.copy_(values)
-
-    return fill
-
-
-def _draw_uniform_values(draw_uniform, stream, tensor, low=0.0, high=1.0, **kwargs):
-    """Return uniform samples between `low` and `high`, to implement `Tensor.uniform_`.
-
-    `draw_uniform()` samples from [0, 1) in the tensor's shape. The bounds may also be given by
-    torch's keywords `from` and `to`. `stream` and `tensor` are unused.
-    """
-    low = kwargs.get("from", low)
-    high = kwargs.get("to", high)
-    return low + (high - low) * draw_uniform()
-
-
-def _draw_exponential_values(draw_uniform, stream, tensor, lambd=1.0):
-    """Return exponential samples with the rate `lambd`, to implement `Tensor.exponential_`.
-
-    They are drawn from `stream` in the shape of `tensor`, and are never 0. `draw_uniform` is
-    unused.
-    """
-    dtype = choose_sampling_dtype(tensor.dtype)
-    # Never 0, since gumbel_softmax takes the logarithm.
-    drawn = stream.uniform(tuple(tensor.shape), dtype).clamp(min=torch.finfo(dtype).eps / 4)
-    return (-torch.log1p(-drawn) / lambd).clamp(min=torch.finfo(tensor.dtype).tiny)
-
-
-def _make_batched_tensor_factory(function: Any) -> Callable[..., Tensor]:
-    """Wrap a function such as `torch.empty` so that each client under vmap gets its own tensor.
-
-    The wrapper takes a `KeyedStream` as an extra first argument. It returns zeros that are batched
-    over the clients, so that they can be filled in place with different random numbers.
-    """
-    return lambda stream, *args, **kwargs: stream.make_per_client_zeros(function(*args, **kwargs))
-
-
-# Functions of torch, written in Python, that draw random numbers inside.
-COMPOSITE_FUNCTIONS = {F.multi_head_attention_forward, F.gumbel_softmax}
-# The keyed replacement of each function; it takes a `KeyedStream` before the original arguments.
-KEYED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
-    F.dropout: _dropout,
-    torch.dropout: _dropout,
-    F.dropout1d: _make_feature_dropout(3),
-    F.dropout2d: _make_feature_dropout(3),
-    F.dropout3d: _make_feature_dropout(5),
-    F.alpha_dropout: _alpha_dropout,
-    F.feature_alpha_dropout: _feature_alpha_dropout,
-    F.scaled_dot_product_attention: _scaled_dot_product_attention,
-    torch.rand: _rand,
-    torch.randn: _randn,
-    torch.rand_like: _rand_like,
-    torch.randn_like: _randn_like,
-    torch.randint: _randint,
-    torch.bernoulli: _bernoulli,
-    Tensor.bernoulli: _bernoulli,
-    Tensor.bernoulli_: _make_inplace_sampler(
-        lambda draw_uniform, stream, t, p=0.5: draw_uniform() < p
-    ),
-    Tensor.uniform_: _make_inplace_sampler(_draw_uniform_values),
-    Tensor.normal_: _make_inplace_sampler(
-        lambda _, stream, t, mean=0.0, std=1.0: stream.normal(t.shape, t.dtype) * std + mean
-    ),
-    Tensor.exponential_: _make_inplace_sampler(_draw_exponential_values),
-    torch.empty: _make_batched_tensor_factory(torch.empty),
-    Tensor.new_empty: _make_batched_tensor_factory(Tensor.new_empty),
-}
-
-
-def has_keyed_implementation(function: Any) -> bool:
-    """Return whether a torch function has a replacement that draws from a `KeyedStream`.
-
-    Other random functions need torch's global generators, so clients cannot be vectorized.
-    """
-    return function in KEYED_FUNCTIONS or function in COMPOSITE_FUNCTIONS
-
-
-def _check_probability(p: float) -> None:
-    """Raise ValueError unless a dropout probability is in [0, 1]."""
-    if not 0 <= p <= 1:
-        raise ValueError(f"a dropout probability must be in [0, 1], got {p}")
 
 
 class KeyedStream:
@@ -315,10 +39,12 @@ class KeyedStream:
         """
         self._calls += 1
         index = self._index_elements(shape)
-        stream = mix_bits(self._key + wrap_to_int64(self._calls * GOLDEN))
-        bits = mix_bits(stream + (index + 1) * GOLDEN)
+        # Wrap into the signed 64-bit range, as an overflow would.
+        offset = (self._calls * GOLDEN + 2**63) % 2**64 - 2**63
+        stream = _mix_bits(self._key + offset)
+        bits = _mix_bits(stream + (index + 1) * GOLDEN)
         if self._second_key is not None:
-            bits = torch.where(self._second_key == 0, bits, mix_bits(bits ^ self._second_key))
+            bits = torch.where(self._second_key == 0, bits, _mix_bits(bits ^ self._second_key))
         return _shift_right_unsigned(bits, 11)
 
     def uniform(self, shape: Shape, dtype: torch.dtype) -> Tensor:
@@ -334,7 +60,7 @@ class KeyedStream:
 
     def normal(self, shape: Shape, dtype: torch.dtype) -> Tensor:
         """Draw standard normals, [*shape], by the transform of Box and Muller."""
-        sampling_dtype = choose_sampling_dtype(dtype)
+        sampling_dtype = _choose_sampling_dtype(dtype)
         radius = torch.sqrt(-2 * torch.log1p(-self.uniform(shape, sampling_dtype)))
         return (radius * torch.cos(2 * math.pi * self.uniform(shape, sampling_dtype))).to(dtype)
 
@@ -393,7 +119,7 @@ class TrimmedStream(KeyedStream):
         return elements | 0
 
 
-def choose_sampling_dtype(dtype: torch.dtype) -> torch.dtype:
+def _choose_sampling_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype in which to sample values of `dtype`: float64 for float64, else float32.
 
     Sampling in half precision would cut off the tails of a distribution.
@@ -401,16 +127,7 @@ def choose_sampling_dtype(dtype: torch.dtype) -> torch.dtype:
     return dtype if dtype == torch.float64 else torch.float32
 
 
-def wrap_to_int64(value: int) -> int:
-    """Wrap a Python integer into the signed 64-bit range, as an overflow would.
-
-    >>> wrap_to_int64(2**64 + 5), wrap_to_int64(2**63)
-    (5, -9223372036854775808)
-    """
-    return (value + 2**63) % 2**64 - 2**63
-
-
-def mix_bits(z: Tensor) -> Tensor:
+def _mix_bits(z: Tensor) -> Tensor:
     """Hash each int64 element with the bit-mixing function of the SplitMix64 generator."""
     z = (z ^ _shift_right_unsigned(z, 30)) * -4658895280553007687
     z = (z ^ _shift_right_unsigned(z, 27)) * -7723592293110705685
@@ -421,3 +138,252 @@ def _shift_right_unsigned(z: Tensor, by: int) -> Tensor:
     """Shift int64 elements right by `by` bits, filling in zeros (a logical shift)."""
     # Right shifts of int64 repeat the sign bit, which the mask clears.
     return (z >> by) & ((1 << (64 - by)) - 1)
+
+
+def _dropout(
+    stream: KeyedStream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False
+):
+    """Implement `F.dropout` with reproducible random numbers from `stream`."""
+    return _apply_dropout(stream, input, p, training, inplace, tuple(input.shape))
+
+
+def _make_feature_dropout(batched_dims: int) -> Callable[..., Tensor]:
+    """Build a replacement for `F.dropout1d`, `2d` or `3d` that draws from a `KeyedStream`.
+
+    It drops whole channels. An input with at least `batched_dims` dimensions is read as [N, C,
+    ...], and one with fewer as [C, ...].
+    """
+
+    def draw(
+        stream: KeyedStream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False
+    ):
+        shape = _get_channel_mask_shape(input, batched_dims)
+        return _apply_dropout(stream, input, p, training, inplace, shape)
+
+    return draw
+
+
+def _get_channel_mask_shape(input: Tensor, batched_dims: int) -> Shape:
+    """Return the shape of a dropout mask that drops whole channels of `input`.
+
+    It is [N, C, 1, ...] if the input has at least `batched_dims` dimensions, and otherwise [C, 1,
+    ...], for an input without a batch axis.
+    """
+    lead = 1 if input.dim() < batched_dims else 2
+    return tuple(input.shape[:lead]) + (1,) * (input.dim() - lead)
+
+
+def _apply_dropout(
+    stream: KeyedStream, x: Tensor, p: float, training: bool, inplace: bool, mask_shape: Shape
+) -> Tensor:
+    """Apply dropout with a mask of this `mask_shape`, which is broadcast over `x`."""
+    _check_probability(p)
+    if not training or p == 0:
+        return x
+    scaled = stream.draw_keep_mask(x, p, mask_shape) * (0.0 if p == 1 else 1 / (1 - p))
+    return x.mul_(scaled) if inplace else x * scaled
+
+
+# SELU saturates at this value: -scale * alpha.
+_SELU_SATURATION = -1.7580993408473766
+
+
+def _alpha_dropout(
+    stream: KeyedStream, input: Tensor, p: float = 0.5, training=False, inplace=False
+):
+    """Implement `F.alpha_dropout` with reproducible random numbers from `stream`."""
+    return _apply_alpha_dropout(stream, input, p, training, inplace, tuple(input.shape))
+
+
+def _feature_alpha_dropout(
+    stream: KeyedStream, input: Tensor, p: float = 0.5, training=False, inplace=False
+):
+    """Implement `F.feature_alpha_dropout` with reproducible random numbers from `stream`."""
+    shape = _get_channel_mask_shape(input, input.dim())
+    return _apply_alpha_dropout(stream, input, p, training, inplace, shape)
+
+
+def _apply_alpha_dropout(
+    stream: KeyedStream, x: Tensor, p: float, training: bool, inplace: bool, mask_shape: Shape
+):
+    """Apply alpha dropout, which keeps the mean and variance of SELU activations.
+
+    The mask is drawn from `stream` with the given `mask_shape`, and is broadcast over `x`.
+
+    Reference: Klambauer et al. Self-Normalizing Neural Networks. 2017.
+    https://arxiv.org/abs/1706.02515
+    """
+    _check_probability(p)
+    if not training or p == 0:
+        return x
+    kept = stream.draw_keep_mask(x, p, mask_shape)
+    a = 0.0 if p == 1 else ((1 - p) * (1 + p * _SELU_SATURATION**2)) ** -0.5
+    result = a * (x * kept + _SELU_SATURATION * (1 - kept)) - a * _SELU_SATURATION * p
+    return x.copy_(result) if inplace else result
+
+
+def _check_probability(p: float) -> None:
+    """Raise ValueError unless a dropout probability is in [0, 1]."""
+    if not 0 <= p <= 1:
+        raise ValueError(f"a dropout probability must be in [0, 1], got {p}")
+
+
+def _scaled_dot_product_attention(
+    stream: KeyedStream,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attn_mask: Tensor | None = None,
+    dropout_p: float = 0.0,
+    is_causal: bool = False,
+    scale: float | None = None,
+    enable_gqa: bool = False,
+) -> Tensor:
+    """Implement `F.scaled_dot_product_attention` with a dropout mask drawn from `stream`.
+
+    Without dropout, torch's own function is called. As in torch, a query for which all keys are
+    masked gives zeros.
+
+    Reference: Vaswani et al. Attention Is All You Need. 2017. https://arxiv.org/abs/1706.03762
+    """
+    # Leave it to torch to reject is_causal together with attn_mask.
+    if dropout_p == 0 or (is_causal and attn_mask is not None):
+        return F.scaled_dot_product_attention(
+            query, key, value, attn_mask, 0.0, is_causal, scale=scale, enable_gqa=enable_gqa
+        )
+    if enable_gqa:
+        groups = query.shape[-3] // key.shape[-3]
+        key, value = (t.repeat_interleave(groups, -3) for t in (key, value))
+    scores = query @ key.transpose(-2, -1) * (query.shape[-1] ** -0.5 if scale is None else scale)
+    if is_causal:
+        scores = scores.masked_fill(torch.ones_like(scores, dtype=torch.bool).triu(1), -math.inf)
+    if attn_mask is None:
+        return _dropout(stream, scores.softmax(-1), dropout_p) @ value
+    is_bool = attn_mask.dtype == torch.bool
+    scores = scores.masked_fill(~attn_mask, -math.inf) if is_bool else scores + attn_mask
+    all_masked = (scores == -math.inf).all(-1, keepdim=True)
+    # The gradient of a softmax without any finite score is NaN, whatever it is multiplied with.
+    weights = scores.masked_fill(all_masked, 0.0).softmax(-1).masked_fill(all_masked, 0.0)
+    return _dropout(stream, weights, dropout_p) @ value
+
+
+def _rand(stream: KeyedStream, *size: Any, **options: Any) -> Tensor:
+    """Implement `torch.rand` with reproducible random numbers from `stream`."""
+    return stream.uniform(*_parse_shape_and_dtype(size, options))
+
+
+def _randn(stream: KeyedStream, *size: Any, **options: Any) -> Tensor:
+    """Implement `torch.randn` with reproducible random numbers from `stream`."""
+    return stream.normal(*_parse_shape_and_dtype(size, options))
+
+
+def _rand_like(
+    stream: KeyedStream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any
+) -> Tensor:
+    """Implement `torch.rand_like` with reproducible random numbers from `stream`."""
+    return stream.uniform(tuple(input.shape), dtype or input.dtype)
+
+
+def _randn_like(
+    stream: KeyedStream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any
+) -> Tensor:
+    """Implement `torch.randn_like` with reproducible random numbers from `stream`."""
+    return stream.normal(tuple(input.shape), dtype or input.dtype)
+
+
+def _parse_shape_and_dtype(
+    size: tuple[Any, ...], options: dict[str, Any]
+) -> tuple[Shape, torch.dtype]:
+    """Return the shape and dtype of a call like `rand(2, 3)`, `rand((2, 3))` or `rand(size=s)`."""
+    is_sequence = len(size) == 1 and not isinstance(size[0], int | torch.SymInt)
+    shape = options.get("size", size[0] if is_sequence else size)
+    return tuple(shape), options.get("dtype") or torch.get_default_dtype()
+
+
+def _randint(
+    stream: KeyedStream, *args: Any, low: int = 0, dtype: torch.dtype | None = None, **kwargs: Any
+):
+    """Implement `torch.randint` with reproducible random numbers from `stream`."""
+    names = ("high", "size") if len(args) + len(kwargs.keys() & {"high", "size"}) < 3 else ()
+    kwargs |= dict(zip(names or ("low", "high", "size"), args, strict=False))
+    low = kwargs.get("low", low)
+    shape = tuple(kwargs["size"])
+    return (stream.draw_bits(shape) % (kwargs["high"] - low) + low).to(dtype or torch.int64)
+
+
+def _bernoulli(stream: KeyedStream, input: Tensor, p: float | None = None) -> Tensor:
+    """Implement `torch.bernoulli` with reproducible random numbers from `stream`."""
+    probability = input if p is None else p
+    return (stream.uniform(tuple(input.shape), torch.float32) < probability).to(input.dtype)
+
+
+def _bernoulli_(stream: KeyedStream, tensor: Tensor, p: Any = 0.5) -> Tensor:
+    """Implement `Tensor.bernoulli_` with reproducible random numbers from `stream`."""
+    dtype = tensor.dtype if tensor.is_floating_point() else torch.float32
+    return tensor.copy_(stream.uniform(tuple(tensor.shape), dtype) < p)
+
+
+def _uniform_(stream: KeyedStream, tensor: Tensor, low=0.0, high=1.0, **kwargs: Any) -> Tensor:
+    """Implement `Tensor.uniform_`, whose bounds also have the keywords `from` and `to`."""
+    low = kwargs.get("from", low)
+    high = kwargs.get("to", high)
+    dtype = tensor.dtype if tensor.is_floating_point() else torch.float32
+    return tensor.copy_(low + (high - low) * stream.uniform(tuple(tensor.shape), dtype))
+
+
+def _normal_(stream: KeyedStream, tensor: Tensor, mean=0.0, std=1.0) -> Tensor:
+    """Implement `Tensor.normal_` with reproducible random numbers from `stream`."""
+    return tensor.copy_(stream.normal(tensor.shape, tensor.dtype) * std + mean)
+
+
+def _exponential_(stream: KeyedStream, tensor: Tensor, lambd=1.0) -> Tensor:
+    """Implement `Tensor.exponential_` with reproducible random numbers from `stream`."""
+    dtype = _choose_sampling_dtype(tensor.dtype)
+    # Never 0, since gumbel_softmax takes the logarithm.
+    drawn = stream.uniform(tuple(tensor.shape), dtype).clamp(min=torch.finfo(dtype).eps / 4)
+    return tensor.copy_((-torch.log1p(-drawn) / lambd).clamp(min=torch.finfo(tensor.dtype).tiny))
+
+
+def _make_batched_tensor_factory(function: Any) -> Callable[..., Tensor]:
+    """Wrap a function such as `torch.empty` so that each client under vmap gets its own tensor.
+
+    The wrapper takes a `KeyedStream` as an extra first argument. It returns zeros that are batched
+    over the clients, so that they can be filled in place with different random numbers.
+    """
+    return lambda stream, *args, **kwargs: stream.make_per_client_zeros(function(*args, **kwargs))
+
+
+# Functions of torch, written in Python, that draw random numbers inside.
+COMPOSITE_FUNCTIONS = {F.multi_head_attention_forward, F.gumbel_softmax}
+# The keyed replacement of each function; it takes a `KeyedStream` before the original arguments.
+KEYED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
+    F.dropout: _dropout,
+    torch.dropout: _dropout,
+    F.dropout1d: _make_feature_dropout(3),
+    F.dropout2d: _make_feature_dropout(3),
+    F.dropout3d: _make_feature_dropout(5),
+    F.alpha_dropout: _alpha_dropout,
+    F.feature_alpha_dropout: _feature_alpha_dropout,
+    F.scaled_dot_product_attention: _scaled_dot_product_attention,
+    torch.rand: _rand,
+    torch.randn: _randn,
+    torch.rand_like: _rand_like,
+    torch.randn_like: _randn_like,
+    torch.randint: _randint,
+    torch.bernoulli: _bernoulli,
+    Tensor.bernoulli: _bernoulli,
+    Tensor.bernoulli_: _bernoulli_,
+    Tensor.uniform_: _uniform_,
+    Tensor.normal_: _normal_,
+    Tensor.exponential_: _exponential_,
+    torch.empty: _make_batched_tensor_factory(torch.empty),
+    Tensor.new_empty: _make_batched_tensor_factory(Tensor.new_empty),
+}
+
+
+def has_keyed_implementation(function: Any) -> bool:
+    """Return whether a torch function has a replacement that draws from a `KeyedStream`.
+
+    Other random functions need torch's global generators, so clients cannot be vectorized.
+    """
+    return function in KEYED_FUNCTIONS or function in COMPOSITE_FUNCTIONS

@@ -4,9 +4,8 @@ A mini-batch gradient has a key per client, round and step. Under `KeyedRandomMo
 `torch.rand` and the others are functions of (key, number of the call, element), so that a run has
 the same bits in every runtime, for any grouping of clients, and after a resume.
 
-Seed torch's generators from a key, for random functions without a keyed implementation.
-
-Generators belong to the process, so such a model trains one client at a time and without a trace.
+For a random function without a keyed implementation, the key seeds torch's generators. These belong
+to the process, so such a model trains one client at a time and without a trace.
 """
 
 import threading
@@ -36,6 +35,39 @@ from fedlocal.vectors.trees import Tree, is_absent
 # The generators are global, so only one thread at a time may seed and use them.
 _LOCK = RLock()
 _IS_REPEATING = ContextVar("is_repeating", default=False)
+
+
+class Randomness(NamedTuple):
+    """The modes in which a model or its loss draws random numbers.
+
+    Attributes:
+        in_train: Whether random numbers are drawn in train mode, as by dropout.
+        in_eval: Whether random numbers are drawn in eval mode.
+    """
+
+    in_train: bool
+    in_eval: bool
+
+
+def make_seeded_random_context(
+    key: Tree, inputs: Tensor | None, global_rng_function: str, trimming: Trimming | None
+) -> AbstractContextManager[object]:
+    """Return a context manager in which a model's random numbers depend only on `key`.
+
+    Args:
+        key: The seed, a scalar int64 tensor; with (), the context manager does nothing.
+        inputs: The model's inputs if trailing padding may have been trimmed from them, else None.
+            Trimmed inputs get the same random numbers as untrimmed ones.
+        global_rng_function: Name of a random function in the model that needs torch's global
+            generators, or "". If it is set, these generators are seeded; otherwise torch's random
+            functions are replaced.
+        trimming: Lengths to which padded sequences are trimmed; None for no trimming.
+    """
+    if is_absent(key):
+        return nullcontext()
+    if trimming is None or inputs is None or inputs.shape[1] not in trimming.lengths:
+        return use_seeded_global_generators(key) if global_rng_function else KeyedRandomMode(key)
+    return KeyedRandomMode(key, (inputs.shape[1], trimming.context))
 
 
 class _ActiveModes(threading.local):
@@ -90,7 +122,7 @@ class KeyedRandomMode(TorchFunctionMode):
         if draw is None:
             return function(*args, **keywords)
         if keywords.pop("generator", None) is not None:
-            raise_explicit_generator_error(function)
+            _raise_explicit_generator_error(function)
         return draw(self._stream, *args, **keywords)
 
 
@@ -105,7 +137,8 @@ def capture_rng_for_recomputation() -> Callable[[], AbstractContextManager[None]
 
     @contextmanager
     def replay() -> Iterator[None]:
-        with mark_draws_as_recomputed(), nullcontext() if start is None else start.fork():
+        # `GlobalRngUseDetector` must not report the repeated dropout as new randomness.
+        with _IS_REPEATING.set(True), nullcontext() if start is None else start.fork():
             yield
 
     return replay
@@ -130,39 +163,6 @@ def _copy_without_override_check(function: FunctionType) -> Callable[..., Any]:
     return inner
 
 
-class Randomness(NamedTuple):
-    """The modes in which a model or its loss draws random numbers.
-
-    Attributes:
-        in_train: Whether random numbers are drawn in train mode, as by dropout.
-        in_eval: Whether random numbers are drawn in eval mode.
-    """
-
-    in_train: bool
-    in_eval: bool
-
-
-def make_seeded_random_context(
-    key: Tree, inputs: Tensor | None, global_rng_function: str, trimming: Trimming | None
-) -> AbstractContextManager[object]:
-    """Return a context manager in which a model's random numbers depend only on `key`.
-
-    Args:
-        key: The seed, a scalar int64 tensor; with (), the context manager does nothing.
-        inputs: The model's inputs if trailing padding may have been trimmed from them, else None.
-            Trimmed inputs get the same random numbers as untrimmed ones.
-        global_rng_function: Name of a random function in the model that needs torch's global
-            generators, or "". If it is set, these generators are seeded; otherwise torch's random
-            functions are replaced.
-        trimming: Lengths to which padded sequences are trimmed; None for no trimming.
-    """
-    if is_absent(key):
-        return nullcontext()
-    if trimming is None or inputs is None or inputs.shape[1] not in trimming.lengths:
-        return use_seeded_global_generators(key) if global_rng_function else KeyedRandomMode(key)
-    return KeyedRandomMode(key, (inputs.shape[1], trimming.context))
-
-
 @contextmanager
 def use_seeded_global_generators(
     key: Tensor, seeded_device: torch.device | None = None
@@ -185,20 +185,6 @@ def use_seeded_global_generators(
         finally:
             for device, state in before.items():
                 _set_rng_state(device, state)
-
-
-@contextmanager
-def mark_draws_as_recomputed() -> Iterator[None]:
-    """Mark the random numbers drawn in this context as a repetition of the forward pass.
-
-    Gradient checkpointing recomputes layers in this context, so that `GlobalRngUseDetector` does
-    not report their dropout as new randomness.
-    """
-    token = _IS_REPEATING.set(True)
-    try:
-        yield
-    finally:
-        _IS_REPEATING.reset(token)
 
 
 def _get_rng_state(device: torch.device) -> Tensor:
@@ -241,7 +227,7 @@ class RandomFunctionLog(TorchFunctionMode):
         """Call the function, and record it if it draws random numbers."""
         keywords = kwargs or {}
         if any(isinstance(each, torch.Generator) for each in (*args, *keywords.values())):
-            raise_explicit_generator_error(function)
+            _raise_explicit_generator_error(function)
         outcome, draws = _call_and_detect_rng_use(self._device, function, args, keywords)
         if draws:
             self.functions.append(function)
@@ -255,8 +241,8 @@ class GlobalRngUseDetector(LightweightDispatchMode):
     random numbers and then restores the generators, which would otherwise go unnoticed.
 
     Attributes:
-        has_drawn: Whether any operation has drawn random numbers, outside of
-            `mark_draws_as_recomputed`.
+        has_drawn: Whether any operation has drawn random numbers, outside of the replays of
+            `capture_rng_for_recomputation`.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -286,7 +272,7 @@ def _call_and_detect_rng_use(
     return outcome, not all(map(torch.equal, before, map(_get_rng_state, devices), strict=True))
 
 
-def raise_explicit_generator_error(function: Any) -> None:
+def _raise_explicit_generator_error(function: Any) -> None:
     """Raise the ValueError for a torch `function` that was given an explicit `torch.Generator`.
 
     A run does not control the state of such a generator, so it could not reproduce the results.

@@ -11,7 +11,6 @@ from torch import Tensor
 TaskName = Literal["multiclass", "binary", "multilabel", "regression"]
 Outputs = Literal["logits", "probabilities"]
 
-PROBABILITY_THRESHOLD = 0.5
 # The label of a target that the metrics leave out; -1 may be a class.
 _IGNORED_LABEL = -2
 
@@ -39,8 +38,11 @@ class Scoring:
 
     def __post_init__(self) -> None:
         """Raise ValueError for an unknown value, or for fields that contradict each other."""
-        _check_choice("task", self.task, get_args(TaskName))
-        _check_choice("outputs", self.outputs, get_args(Outputs))
+        for name, choices in (("task", get_args(TaskName)), ("outputs", get_args(Outputs))):
+            value = getattr(self, name)
+            if value is not None and value not in choices:
+                allowed = ", ".join(choices)
+                raise ValueError(f"scoring.{name} must be one of {allowed}, got {value!r}")
         if self.task == "regression" and self.outputs is not None:
             raise ValueError(
                 f"scoring.outputs={self.outputs} describes a classifier; leave it out with"
@@ -66,12 +68,6 @@ def describe_scoring(scoring: Scoring) -> str:
     """
     stated = [f"{name}={value}" for name, value in vars(scoring).items() if value is not None]
     return " ".join(stated) or "no task"
-
-
-def _check_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
-    """Raise ValueError unless the setting `scoring.<name>` is None or one of the `choices`."""
-    if value is not None and value not in choices:
-        raise ValueError(f"scoring.{name} must be one of {', '.join(choices)}, got {value!r}")
 
 
 @dataclass(frozen=True)
@@ -107,7 +103,7 @@ class Decision:
         """The rule that converts outputs into classes; None without classes."""
         if not self.has_classes:
             return None
-        threshold = PROBABILITY_THRESHOLD if self.scoring.outputs == "probabilities" else 0.0
+        threshold = 0.5 if self.scoring.outputs == "probabilities" else 0.0
         return PredictionRule(self.axis, threshold, self.scoring.ignore_index, self.lowest)
 
     def add_conflict(self, warning: str) -> Decision:
@@ -160,12 +156,9 @@ class PredictionRule(NamedTuple):
 def convert_targets_to_labels(output: Tensor, targets: Tensor, rule: PredictionRule) -> Tensor:
     """Convert classification targets to one integer class label per prediction.
 
-    A target that is not a valid class gets the label -2, which metrics skip.
-
-    Args:
-        output: The model's output, of which only the shape is read.
-        targets: Class indices (also as floats or as a column), one-hot vectors or soft labels.
-        rule: Specifies the output's class axis and the smallest valid label.
+    A target that is not a valid class gets the label -2, which metrics skip. `targets` are class
+    indices (also as floats or as a column), one-hot vectors or soft labels. Of the `output`, only
+    the shape is read.
 
     >>> one_hot = torch.tensor([[0.0, 0.0, 1.0], [0.0, 1.0, 0.0]])
     >>> convert_targets_to_labels(torch.zeros(2, 3), one_hot, PredictionRule(1))
@@ -183,10 +176,7 @@ def convert_targets_to_labels(output: Tensor, targets: Tensor, rule: PredictionR
 
 
 def count_correct(output: Tensor, targets: Tensor, rule: PredictionRule) -> AccuracyCounts:
-    """Return the number of correct predictions, and the number of targets that are not ignored.
-
-    `rule` specifies how the model's output becomes predicted classes, and which target is ignored.
-    """
+    """Return the number of correct predictions, and the number of targets that are not ignored."""
     labels = convert_targets_to_labels(output, targets, rule)
     counted = compute_valid_label_mask(labels, rule)
     correct = (predict_classes(output, labels, rule) == labels) & counted
@@ -215,12 +205,8 @@ def are_predictions_valid(output: Tensor, targets: Tensor, rule: PredictionRule 
         missing = ~output.amax(rule.axis).isfinite()
     if not missing.any():
         return True
-    return not bool(
-        (
-            missing
-            & compute_valid_label_mask(convert_targets_to_labels(output, targets, rule), rule)
-        ).any()
-    )
+    labels = convert_targets_to_labels(output, targets, rule)
+    return not bool((missing & compute_valid_label_mask(labels, rule)).any())
 
 
 def predict_classes(output: Tensor, labels: Tensor, rule: PredictionRule) -> Tensor:
@@ -239,10 +225,7 @@ def predict_classes(output: Tensor, labels: Tensor, rule: PredictionRule) -> Ten
 def select_predictions_and_labels(
     output: Tensor, targets: Tensor, rule: PredictionRule
 ) -> tuple[Tensor, Tensor]:
-    """Return the predicted classes [m] and true classes [m] of the m non-ignored targets.
-
-    `rule` specifies how the model's output becomes predicted classes, and which target is ignored.
-    """
+    """Return the predicted classes [m] and true classes [m] of the m non-ignored targets."""
     labels = convert_targets_to_labels(output, targets, rule)
     counted = compute_valid_label_mask(labels, rule)
     return predict_classes(output, labels, rule)[counted], labels[counted]
@@ -253,8 +236,7 @@ def select_scores_and_labels(
 ) -> tuple[Tensor, Tensor]:
     """Return the model's scores and the true classes [m] of the m non-ignored targets.
 
-    The scores are [m, C] for C classes, or [m] for a binary classifier with a single output. `rule`
-    specifies the output's class axis and the ignored target.
+    The scores are [m, C] for C classes, or [m] for a binary classifier with a single output.
     """
     labels = convert_targets_to_labels(output, targets, rule)
     counted = compute_valid_label_mask(labels, rule)

@@ -1,9 +1,8 @@
 """The observations from which a run infers what its outputs mean: shapes, ranges and its loss.
 
-Evaluate a loss on synthetic outputs, to learn which kind of output it expects.
-
-On a GPU, an invalid label or probability ends the process. Callers therefore pass only target
-values that the data have, and outputs outside [0, 1] only to a loss that takes no probabilities.
+`LossProbe` evaluates the loss on synthetic outputs. On a GPU, an invalid label or probability ends
+the process. Callers therefore pass only target values that the data have, and outputs outside
+[0, 1] only to a loss that takes no probabilities.
 """
 
 from collections.abc import Callable
@@ -138,11 +137,8 @@ def compute_perturbed_outputs(
 
     They show whether the outputs are probabilities by construction: by chance, the logits of an
     untrained model often lie in [0, 1], and two sigmoids sum to 1. Calls that fail or give NaN are
-    left out.
-
-    Args:
-        model: A copy of the model; its trained parameters are changed.
-        compute_output: Computes the model's output on the batch.
+    left out. `model` is a copy, whose trained parameters are changed, and `compute_output` calls it
+    on the batch.
     """
     outputs = []
     position = 0.0
@@ -188,11 +184,8 @@ class LossProbe:
             use_global_seed(TRIAL_SEED),
             use_seeded_global_generators(torch.tensor(TRIAL_SEED, device="cpu"), output.device),
         ):
-            return float(
-                call_in_at_least_float32(
-                    self._copy_loss(), output.contiguous(), targets.contiguous()
-                )
-            )
+            loss = self._copy_loss()
+            return float(call_in_at_least_float32(loss, output.contiguous(), targets.contiguous()))
         return nan
 
     def _copy_loss(self) -> Callable[..., Tensor]:
@@ -220,10 +213,9 @@ class LossProbe:
         """Return reproducible random outputs between 0.1 and 0.5."""
         generator = torch.Generator().manual_seed(TRIAL_SEED + seed)
         like = torch.empty(self.output_shape, device="cpu")
+        noise = draw_probe_noise(like, generator, is_uniform=True)
         # With few digits, sums are exact in bfloat16.
-        return (
-            draw_probe_noise(like, generator, is_uniform=True).mul_(12).round_().add_(20).div_(64)
-        )
+        return noise.mul_(12).round_().add_(20).div_(64)
 
     def draw_labels(self, classes: Tensor, axis: int) -> Tensor:
         """Return labels among these classes, in the output's shape without its class axis."""
@@ -296,9 +288,9 @@ def has_one_output_per_target(output_shape: Shape, target_shape: Shape) -> bool:
     """
     if output_shape[:1] != target_shape[:1] or prod(output_shape) != prod(target_shape):
         return False
-    return 2 in (len(output_shape), len(target_shape)) or _squeeze_example_shape(
-        output_shape
-    ) == _squeeze_example_shape(target_shape)
+    if 2 in (len(output_shape), len(target_shape)):
+        return True
+    return _squeeze_example_shape(output_shape) == _squeeze_example_shape(target_shape)
 
 
 def find_candidate_class_axes(output_shape: Shape, target_shape: Shape) -> list[int]:
@@ -312,12 +304,8 @@ def find_candidate_class_axes(output_shape: Shape, target_shape: Shape) -> list[
     axes = [axis for axis in sorted({1, len(output_shape) - 1}) if output_shape[axis] > 1]
     if output_shape == target_shape:
         return axes
-    return [
-        axis
-        for axis in axes
-        if _squeeze_example_shape(remove_axis(output_shape, axis))
-        == _squeeze_example_shape(target_shape)
-    ]
+    labels = _squeeze_example_shape(target_shape)
+    return [one for one in axes if _squeeze_example_shape(remove_axis(output_shape, one)) == labels]
 
 
 def remove_axis(shape: Shape, axis: int) -> Shape:

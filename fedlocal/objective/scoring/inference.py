@@ -37,7 +37,12 @@ def prepare_outputs_for_metrics(
     training. It may be pending or not fit these shapes, as when a user's `Method` evaluates another
     model. A new one is then inferred from `loss` and these tensors.
     """
-    if decision.is_open or not _is_shape_compatible(decision, output, targets):
+    if decision.axis is not None:
+        fits = decision.axis in find_candidate_class_axes(output.shape, targets.shape)
+    else:
+        has_task = decision.scoring.task is not None
+        fits = not has_task or has_one_output_per_target(output.shape, targets.shape)
+    if decision.is_open or not fits:
         settings = decision.scoring if decision.is_open else replace(decision.scoring, task=None)
         evidence = ScoringEvidence(
             output, targets, loss, compute_perturbed=list, read_targets=lambda: [targets]
@@ -46,22 +51,11 @@ def prepare_outputs_for_metrics(
     return Evaluated(output, targets, decision.rule, decision.scoring)
 
 
-def _is_shape_compatible(decision: Decision, output: Tensor, targets: Tensor) -> bool:
-    """Return whether outputs and targets have the shapes that the inferred task type requires."""
-    if decision.axis is not None:
-        return decision.axis in find_candidate_class_axes(output.shape, targets.shape)
-    return decision.scoring.task is None or has_one_output_per_target(output.shape, targets.shape)
-
-
 def infer_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
     """Infer the task type, the kind of outputs and the ignored target, for computing metrics.
 
-    Args:
-        settings: The user's settings; only the fields that are None are inferred.
-        evidence: The loss, with a sample of the model's outputs and the targets.
-
-    Returns:
-        The completed settings, with a warning for each observation that contradicts them.
+    Only the fields of the user's `settings` that are None are inferred. The result has a warning
+    for each observation that contradicts it.
 
     Raises:
         ValueError: The stated task does not fit the shapes of output and targets.
@@ -74,35 +68,25 @@ def infer_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
             decision = _infer_elementwise_scoring(settings, evidence, axes)
             return _add_probability_range_warning(decision, settings, evidence)
     elif axes := [axis for axis in axes if _is_class_count_allowed(settings, output[axis])]:
-        return _add_probability_range_warning(
-            infer_class_index_scoring(settings, evidence, axes), settings, evidence
-        )
-    if settings.task == "regression" and evidence.targets.is_floating_point():
+        decision = infer_class_index_scoring(settings, evidence, axes)
+        return _add_probability_range_warning(decision, settings, evidence)
+
+    # The shapes fit neither a classification nor a regression.
+    no_task = Decision(Scoring(ignore_index=settings.ignore_index))
+    is_regression = settings.task == "regression" or settings == Scoring()
+    if is_regression and evidence.targets.is_floating_point():
         # Outputs such as quantiles have no R².
-        return Decision(Scoring(ignore_index=settings.ignore_index))
+        return no_task
     if settings.task is None:
-        return _disable_scoring_for_shapes(settings, evidence)
+        return no_task.add_conflict(
+            f"there is no accuracy, because no scoring.task fits a batch with outputs {[*output]}"
+            f" and targets {[*targets]}; let forward return the scores of all classes for each"
+            " target, or write a metric of your own"
+        )
     needed = "for each class" if settings.task == "multiclass" else "for each target"
     raise ValueError(
         f"scoring.task={settings.task} needs one output {needed}, but a batch has outputs"
         f" {[*output]} and targets {[*targets]}; give another task, or leave it out"
-    )
-
-
-def _disable_scoring_for_shapes(settings: Scoring, evidence: ScoringEvidence) -> Decision:
-    """Return a scoring decision that turns accuracy and R² off, because the shapes fit no task.
-
-    It is used when outputs and targets are shaped neither like a classification nor like a
-    regression. It carries a warning if the targets are not floating-point, or if the user has set a
-    scoring option.
-    """
-    decision = Decision(Scoring(ignore_index=settings.ignore_index))
-    if evidence.targets.is_floating_point() and settings == Scoring():
-        return decision
-    return decision.add_conflict(
-        f"there is no accuracy, because no scoring.task fits a batch with outputs"
-        f" {[*evidence.output.shape]} and targets {[*evidence.targets.shape]}; let forward return"
-        " the scores of all classes for each target, or write a metric of your own"
     )
 
 
@@ -124,9 +108,8 @@ def _infer_elementwise_scoring(
         return Decision(Scoring("regression"))
     ignored = _find_ignored_targets(evidence)
     if settings.ignore_index is None:
-        settings = replace(
-            settings, ignore_index=next(iter(ignored), get_ignore_index(evidence.loss))
-        )
+        ignore_index = next(iter(ignored), get_ignore_index(evidence.loss))
+        settings = replace(settings, ignore_index=ignore_index)
     if settings.task == "regression":
         return Decision(settings)
     values = evidence.values
@@ -161,30 +144,19 @@ def _try_one_hot_scoring(
 ) -> Decision | None:
     """Try to interpret targets of the outputs' shape as one-hot labels of a multiclass task.
 
-    `candidate_class_axes` lists the candidates for the class axis.
-
     Returns:
         The scoring decision, which has no task if the targets turn out to be soft or multi-hot
         labels. None if another task should be tried, as when neither the model nor the loss applies
         a softmax.
     """
-    candidate_class_axes = [
-        axis
-        for axis in candidate_class_axes
-        if _is_class_count_allowed(settings, evidence.output.shape[axis])
-    ]
+    shape = evidence.output.shape
+    axes = [axis for axis in candidate_class_axes if _is_class_count_allowed(settings, shape[axis])]
     normalized = [
-        one
-        for one in candidate_class_axes
-        if evidence.is_normalized(one) or is_softmax_loss(evidence, one)
+        axis for axis in axes if evidence.is_normalized(axis) or is_softmax_loss(evidence, axis)
     ]
     if settings.task == "multiclass":
-        one_hot = [
-            axis for axis in candidate_class_axes if has_targets_summing_to_one(evidence, axis)
-        ]
-        return infer_one_hot_scoring(
-            settings, evidence, (normalized + one_hot + candidate_class_axes)[0]
-        )
+        one_hot = [axis for axis in axes if has_targets_summing_to_one(evidence, axis)]
+        return infer_one_hot_scoring(settings, evidence, (normalized + one_hot + axes)[0])
     if not normalized:
         return None
     decision = infer_one_hot_scoring(settings, evidence, normalized[0])

@@ -43,26 +43,28 @@ def infer_class_index_scoring(
     are logits or probabilities, and the ignored target. The result has no task if the targets turn
     out not to be class indices.
     """
-    candidate_class_axes = _rank_class_axes(evidence, candidate_class_axes)
-    declared = get_ignore_index(evidence.loss)
-    if is_standard_cross_entropy(evidence.loss) or isinstance(evidence.loss, Classes):
-        return _build_multiclass_scoring(settings, evidence, candidate_class_axes[0], declared)
+    loss = evidence.loss
+    # Axis 1 is the most likely, as in torch, unless the loss is known to prefer the last.
+    is_last = unwrap_partial(loss) is cross_entropy or getattr(loss, "class_dim", None) == -1
+    axes = sorted(candidate_class_axes, reverse=is_last)
+    declared = get_ignore_index(loss)
+    if is_standard_cross_entropy(loss) or isinstance(loss, Classes):
+        return _build_multiclass_scoring(settings, evidence, axes[0], declared)
     if not has_integer_values(evidence.values):
         return _disable_scoring_with_warning(settings, evidence)
-    costs = {
-        axis: _compute_correct_prediction_loss(evidence, axis) for axis in candidate_class_axes
-    }
-    best_axis = min(
-        (axis for axis in candidate_class_axes if costs[axis] < inf),
-        key=costs.__getitem__,
-        default=None,
-    )
+
+    costs = {axis: _compute_correct_prediction_loss(evidence, axis) for axis in axes}
+    best_axis = min((one for one in axes if costs[one] < inf), key=costs.__getitem__, default=None)
     is_classifier = settings.task or settings.outputs or not evidence.targets.is_floating_point()
     if best_axis is None and not is_classifier:
         return _disable_scoring_with_warning(settings, evidence)
-    axis = best_axis or candidate_class_axes[0]
+    axis = best_axis or axes[0]
+
+    # Metrics leave out one value. A class is preferred, since they skip other targets anyway.
     ignored = _find_ignored_targets(evidence, axis)
-    ignore_index = _choose_ignore_index(evidence, axis, ignored, declared)
+    values = ignored if declared is None else [declared, *ignored]
+    classes = [value for value in values if 0 <= value < evidence.output.shape[axis]]
+    ignore_index = next(iter(classes + ignored + values), None)
     decision = _build_multiclass_scoring(settings, evidence, axis, ignore_index)
     if best_axis is None and settings.task is None:
         return decision.add_conflict(
@@ -81,17 +83,6 @@ def infer_one_hot_scoring(settings: Scoring, evidence: ScoringEvidence, axis: in
     return replace(_build_multiclass_scoring(settings, evidence, axis, None), is_one_hot=True)
 
 
-def _rank_class_axes(evidence: ScoringEvidence, axes: list[int]) -> list[int]:
-    """Sort the candidates for the output's class axis so that the most likely one is first.
-
-    The last axis is preferred for fedlocal's `cross_entropy` and for a loss with `class_dim=-1`.
-    Otherwise axis 1 is preferred, as in torch.
-    """
-    loss = evidence.loss
-    is_last = unwrap_partial(loss) is cross_entropy or getattr(loss, "class_dim", None) == -1
-    return sorted(axes, reverse=is_last)
-
-
 def has_targets_summing_to_one(evidence: ScoringEvidence, axis: int) -> bool:
     """Return whether the targets sum to 1 along an axis, as one-hot and soft labels do."""
     return all(sums_to_one(sample, axis) for sample in evidence.target_samples)
@@ -104,9 +95,8 @@ def is_softmax_loss(evidence: ScoringEvidence, axis: int) -> bool:
     """
     probe = evidence.probe
     if probe.output_shape != probe.target_shape:
-        return probe.applies_softmax(
-            probe.draw_labels(_list_classes_in_targets(evidence, axis), axis), axis
-        )
+        labels = probe.draw_labels(_list_classes_in_targets(evidence, axis), axis)
+        return probe.applies_softmax(labels, axis)
     labels = probe.draw_labels(torch.arange(probe.output_shape[axis], device="cpu"), axis)
     return probe.applies_softmax(probe.encode_labels(labels, axis), axis)
 
@@ -116,13 +106,8 @@ def _build_multiclass_scoring(
 ) -> Decision:
     """Build a classifier's scoring decision, inferring whether it outputs logits or probabilities.
 
-    The decision carries a warning if both the model and the loss are found to apply a softmax.
-
-    Args:
-        settings: The user's settings, which take precedence over inferred values.
-        evidence: The loss, with a sample of the model's outputs and the targets.
-        axis: The output's class axis.
-        inferred_ignore_index: The inferred `ignore_index`, or None.
+    The decision carries a warning if both the model and the loss are found to apply a softmax. The
+    user's `settings` take precedence over inferred values.
     """
     if settings.ignore_index is not None:
         inferred_ignore_index = settings.ignore_index
@@ -144,10 +129,7 @@ def _build_multiclass_scoring(
 
 
 def _disable_scoring_with_warning(settings: Scoring, evidence: ScoringEvidence) -> Decision:
-    """Return a scoring decision that turns accuracy and R² off, with a warning for the user.
-
-    It is used when the model has several outputs per target, but they are not class scores.
-    """
+    """Turn accuracy and R² off, with a warning, for several outputs that are not class scores."""
     return Decision(Scoring(ignore_index=settings.ignore_index)).add_conflict(
         "there is neither an accuracy nor an R2, because the outputs"
         f" {[*evidence.output.shape[1:]]} of an example are neither class scores nor one number for"
@@ -178,16 +160,13 @@ def _compute_correct_prediction_loss(evidence: ScoringEvidence, class_axis: int)
     mistakes = [(labels + 1) % count, (labels - 1) % count]
     if labels.dim() > 1:
         mistakes += [labels.roll(-1, 1), labels.transpose(1, -1).reshape(labels.shape)]
-    correct_loss = probe.compute(probe.encode_labels(labels, class_axis, _CERTAINTY), labels)
-    is_best = all(
-        is_loss_lower(
-            correct_loss,
-            probe.compute(probe.encode_labels(mistake, class_axis, _CERTAINTY), labels),
-        )
-        for mistake in mistakes
-        if not mistake.equal(labels)
-    )
-    return correct_loss if is_best else inf
+
+    def compute_loss(predicted: Tensor) -> float:
+        return probe.compute(probe.encode_labels(predicted, class_axis, _CERTAINTY), labels)
+
+    correct_loss = compute_loss(labels)
+    wrong_losses = (compute_loss(mistake) for mistake in mistakes if not mistake.equal(labels))
+    return correct_loss if all(is_loss_lower(correct_loss, one) for one in wrong_losses) else inf
 
 
 def _find_ignored_targets(evidence: ScoringEvidence, axis: int) -> list[int]:
@@ -216,24 +195,6 @@ def _find_ignored_targets(evidence: ScoringEvidence, axis: int) -> list[int]:
     ignored = [*filter(is_ignored, evidence.ignore_index_candidates)]
     # A loss that ignores every value has not read these examples at all.
     return [] if ignored == evidence.ignore_index_candidates else ignored
-
-
-def _choose_ignore_index(
-    evidence: ScoringEvidence, axis: int, ignored_targets: list[int], loss_ignore_index: int | None
-) -> int | None:
-    """Choose the one target value that metrics leave out; None if the loss ignores none.
-
-    A valid class index is preferred, since metrics skip out-of-range targets anyway.
-
-    Args:
-        evidence: Holds a sample output, which gives the number of classes.
-        axis: The output's class axis.
-        ignored_targets: The target values that the loss was observed to ignore.
-        loss_ignore_index: The loss's attribute `ignore_index`, or None.
-    """
-    values = ignored_targets if loss_ignore_index is None else [loss_ignore_index, *ignored_targets]
-    classes = [value for value in values if 0 <= value < evidence.output.shape[axis]]
-    return next(iter(classes + ignored_targets + values), None)
 
 
 def _add_ignore_index_warning(
@@ -275,12 +236,8 @@ def infer_binary_scoring(
 
     The result says whether the task is binary or multilabel, and whether the outputs are logits or
     probabilities. Unless the user has set either, floating-point targets with a loss unlike a
-    classifier's are scored as a regression.
-
-    Args:
-        settings: The user's scoring settings, with `ignore_index` already inferred.
-        evidence: Observations of the model, the loss and the targets.
-        negative_label: The negative label, 0 or -1; the positive label is 1.
+    classifier's are scored as a regression. `settings` already has the inferred `ignore_index`. The
+    labels are `negative_label`, 0 or -1, and 1.
     """
     input_kind = infer_loss_input_kind(evidence, negative_label)
     shape = evidence.targets.shape
@@ -315,17 +272,7 @@ def infer_binary_scoring(
 
 
 def infer_loss_input_kind(evidence: ScoringEvidence, negative_label: int) -> LossInputKind:
-    """Infer which kind of model output a loss for binary labels expects.
-
-    The loss is evaluated on synthetic outputs.
-
-    Args:
-        evidence: The loss, with a sample of the model's outputs and the targets.
-        negative_label: 0 or -1; the positive label is 1.
-
-    Returns:
-        "logits", "probabilities", "numbers" for a distance such as the squared error, or "unknown".
-    """
+    """Infer which kind of output a loss expects for the labels `negative_label`, 0 or -1, and 1."""
     probe = evidence.probe
 
     def cost(negative: float, positive: float) -> float:
@@ -340,8 +287,12 @@ def infer_loss_input_kind(evidence: ScoringEvidence, negative_label: int) -> Los
     slope = (missed - cost(_SMALL_PROBABILITY, 2 * _SMALL_PROBABILITY)) / _SMALL_PROBABILITY
     if is_loss_lower(right, missed) and slope > 6 * (missed - right):
         return "probabilities"
-    if negative_label == 0 and _is_distance_loss(probe):
-        return "numbers"
+    if negative_label == 0:
+        # For a distance, such as the MSE, errors of 0.25 and 0.5 cost the same for both labels.
+        negative = probe.compute_alternating((0.25, 0.25), (0, 0))
+        positive = probe.compute_alternating((0.75, 0.75), (1, 1))
+        if are_losses_equal(negative, positive) and _is_decision_threshold(probe, 0.5):
+            return "numbers"
     if evidence.is_bounded:
         # As logits, 0 and 1 are too close for the loss to fall to a small part of its value.
         return "logits" if 0 < 0.05 * wrong < right else "probabilities"
@@ -354,25 +305,10 @@ def infer_loss_input_kind(evidence: ScoringEvidence, negative_label: int) -> Los
 
 
 def _is_decision_threshold(probe: LossProbe, score: float, negative_label: int = 0) -> bool:
-    """Return whether the model output `score` has the same loss for both binary labels.
-
-    Such an output is the decision threshold, for example 0 for logits. `probe` evaluates the loss,
-    and the labels are `negative_label` and 1.
-    """
+    """Return whether the output `score` has the same loss for both labels, as the logit 0 has."""
     scores = (score, score)
     negative = probe.compute_alternating(scores, (negative_label, negative_label))
     return are_losses_equal(negative, probe.compute_alternating(scores, (1, 1)))
-
-
-def _is_distance_loss(probe: LossProbe) -> bool:
-    """Return whether a loss acts like a distance between output and label, such as the MSE.
-
-    `probe` evaluates the loss, to test that errors of 0.25 and 0.5 cost the same for the label 0 as
-    for the label 1.
-    """
-    negative = probe.compute_alternating((0.25, 0.25), (0, 0))
-    positive = probe.compute_alternating((0.75, 0.75), (1, 1))
-    return are_losses_equal(negative, positive) and _is_decision_threshold(probe, 0.5)
 
 
 def infer_regression_scoring(
@@ -423,11 +359,7 @@ def infer_regression_scoring(
 
 
 def disable_scoring_for_soft_labels(settings: Scoring) -> Decision:
-    """Return a scoring decision that turns accuracy and R² off, because the labels are soft.
-
-    It is used for a classification loss with fractional targets. Its warning tells the user to set
-    `scoring.task`.
-    """
+    """Turn accuracy and R² off, with a warning, for a classifier with fractional targets."""
     return Decision(settings).add_conflict(
         "there is neither an accuracy nor an R2, because the loss is a classifier's and the targets"
         " are fractions; scoring.task=multiclass, binary or multilabel rounds them to labels"

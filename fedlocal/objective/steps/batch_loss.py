@@ -30,7 +30,6 @@ from fedlocal.objective.loss_context import (
 from fedlocal.objective.network.forward import Task, assemble_model_batch, call_model
 from fedlocal.objective.network.writes import (
     Writes,
-    copy_reassigned_parameters,
     guard_attributes,
     guard_constant_tensors,
     restore_attributes_on_exit,
@@ -96,7 +95,7 @@ class BatchLoss:
         before = self._tensors.take_snapshot()
         # The backward pass may read the model's tensors again.
         try:
-            if is_tracing_placeholder(x):
+            if _is_tracing_placeholder(x):
                 # A tensor that the model caches during a trace has no values.
                 with restore_attributes_on_exit(self.model):
                     return self._differentiate(point, rest)
@@ -112,22 +111,19 @@ class BatchLoss:
         Such a gradient stores modified parameters in the vectors that it is given.
         """
         return (
-            self.writes.needs_watch and not is_in_func_transform() and not is_tracing_placeholder(x)
+            self.writes.needs_watch
+            and not is_in_func_transform()
+            and not _is_tracing_placeholder(x)
         )
 
     def _differentiate(self, point: Point, rest: Tree) -> StepGradient:
-        """Compute the gradient by autograd, or by `torch.func` under vmap.
-
-        Args:
-            point: The shared and the personal parameters.
-            rest: The tuple (buffers, inputs, targets, batch).
-        """
+        """Compute the gradient at `point`; `rest` is (buffers, inputs, targets, batch)."""
         if self.parts > 1:
             return self._differentiate_in_micro_batches(point, *rest[1:])
         is_wrapped = is_in_func_transform() and any(
             map(is_torch_func_wrapped, leaves((point, rest)))
         )
-        gradient = differentiate_by_torch_func if is_wrapped else differentiate_by_autograd
+        gradient = _differentiate_by_torch_func if is_wrapped else _differentiate_by_autograd
         if not self.seeds_generators:
             return gradient(self._compute_seeded_loss, point, rest)
         # The backward pass may draw random numbers too.
@@ -161,7 +157,9 @@ class BatchLoss:
             grad = self._differentiate(point, rest)
         current = self._tensors.get_current()
         penalized = tree_map(torch.clone, point) if self.l2 else ()
-        copy_reassigned_parameters(self.layout.trained(*point), current)
+        for name, view in self.layout.trained(*point).items():
+            if current[name].data_ptr() != view.data_ptr():
+                view.detach().copy_(current[name].detach())
         if self.l2:
             grad = add_l2_gradient(grad, self.l2, tree_map(torch.sub, point, penalized))
         if self.writes.backward_buffers:
@@ -228,9 +226,8 @@ class BatchLoss:
                 # The other model also runs in train mode, with the same random numbers.
                 source = make_seeded_random_context(batch.key, None, self.unkeyed, self.trimming)
                 with torch.no_grad(), self._tensors.restore_after(), source:
-                    return self._forward(
-                        x, parts, assemble_model_batch(inputs, targets), observed=True
-                    )[0]
+                    model_batch = assemble_model_batch(inputs, targets)
+                    return self._forward(x, parts, model_batch, observed=True)[0]
 
             return OtherModel(self.layout.trained(x, parts.personal), run)
 
@@ -246,22 +243,18 @@ class BatchLoss:
         return torch.where(mask, each, 0.0).sum() / mask.sum()
 
 
-def is_tracing_placeholder(tensor: Tensor) -> bool:
+def _is_tracing_placeholder(tensor: Tensor) -> bool:
     """Return whether a tensor is a fake tensor without values, as used while tracing a graph."""
     inner = debug_unwrap(tensor)
     return type(inner) is not Tensor and is_fake_tensor(inner)
 
 
-def differentiate_by_torch_func(
+def _differentiate_by_torch_func(
     loss_fn: Callable[..., Any], point: Point, loss_args: Tree
 ) -> StepGradient:
     """Compute a gradient with `torch.func`, which works inside vmap.
 
-    Args:
-        loss_fn: Called as `loss_fn(point, *loss_args)`; returns (value to differentiate, (reported
-            loss, new buffers)).
-        point: The flat shared and personal parameters at which the gradient is taken.
-        loss_args: Further arguments of `loss_fn`, which are not differentiated.
+    `loss_fn(point, *loss_args)` returns (value to differentiate, (reported loss, new buffers)).
     """
 
     def call_flat(at: tuple[Tensor, ...], *others: Tensor) -> tuple[Tensor, tuple[Tensor, Tree]]:
@@ -274,19 +267,13 @@ def differentiate_by_torch_func(
     return StepGradient(shared, personal, loss, buffers)
 
 
-def differentiate_by_autograd(
+def _differentiate_by_autograd(
     loss_fn: Callable[..., Any], point: Point, loss_args: tuple[Tree, ...]
 ) -> StepGradient:
     """Compute a gradient with `torch.autograd`, which works only outside vmap.
 
     This is faster than `torch.func`, whose gradients can be differentiated again. Unused parameters
-    get a zero gradient.
-
-    Args:
-        loss_fn: Called as `loss_fn(point, *loss_args)`; returns (value to differentiate, (reported
-            loss, new buffers)).
-        point: The flat shared and personal parameters at which the gradient is taken.
-        loss_args: Further arguments of `loss_fn`, which are not differentiated.
+    get a zero gradient. The arguments are those of `_differentiate_by_torch_func`.
     """
     with torch.enable_grad():
         x, x_personal = point

@@ -1,10 +1,9 @@
 """Read the examples of a batch: normalized, trimmed and augmented, whole or in micro-batches.
 
-Trimming of padded token sequences: a batch is computed only up to its last target.
-
-`trimming_check.py` decides whether model and loss allow it. In eager mode, the objective
-reads the length from a batch's targets. Under vmap and in traces it cannot read values, so the
-batch carries the length as the shape of `Batch.draws`; see `attach_trim_length`.
+A batch of padded token sequences is trimmed to its last target, if `checks/trimming_check.py` finds
+that model and loss allow it. In eager mode, the objective reads the length from a batch's targets.
+Under vmap and in traces it cannot read values, so the batch carries the length as the shape of
+`Batch.draws`; see `attach_trim_length`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -87,7 +86,11 @@ class BatchReader:
 
     def read(self, batch: Batch) -> tuple[Tensor, Tensor]:
         """Return the model's inputs and the targets of a batch; padded sequences are trimmed."""
-        inputs = self.normalize(self._read_inputs(batch))
+        if isinstance(self.x, StreamedInputs):
+            seeds = None if is_absent(batch.draws) else batch.draws[:, -1]
+            inputs = self.normalize(self.x.read_batch(batch.indices, seeds))
+        else:
+            inputs = self.normalize(self.x[batch.indices])
         targets = self._read_targets(batch)
         if self.trimming is None:
             return inputs, targets
@@ -104,20 +107,11 @@ class BatchReader:
         draws = batch.draws[:, :-1] if isinstance(self.x, StreamedInputs) else batch.draws
         return augment_batch(self.augment, self.dense, inputs, targets, draws)
 
-    def _read_inputs(self, batch: Batch) -> Tensor:
-        if not isinstance(self.x, StreamedInputs):
-            return self.x[batch.indices]
-        seeds = None if is_absent(batch.draws) else batch.draws[:, -1]
-        return self.x.read_batch(batch.indices, seeds)
-
     def _read_targets(self, batch: Batch) -> Tensor:
-        if (
-            is_absent(batch.draws)
-            or not isinstance(self.x, StreamedInputs)
-            or self.x.stream.has_labels
-        ):
+        x = self.x
+        if is_absent(batch.draws) or not isinstance(x, StreamedInputs) or x.stream.has_labels:
             return self.y[batch.indices]
-        return self.x.read_batch(batch.indices, batch.draws[:, -1], targets=self.y)
+        return x.read_batch(batch.indices, batch.draws[:, -1], targets=self.y)
 
     def needs_lazy_reading(self, batch: Batch) -> bool:
         """Return whether a batch has so many token windows that it is read in micro-batches."""
@@ -173,14 +167,8 @@ def augment_batch(
 ) -> tuple[Tensor, Tensor]:
     """Apply data augmentation to a batch of images, and return (inputs, targets).
 
-    Args:
-        augment: The augmentation.
-        dense_targets: How per-pixel targets, such as segmentation masks, are transformed with their
-            images; None leaves the targets unchanged.
-        inputs: The images, [B, C, H, W].
-        targets: Their targets, [B, ...].
-        random_parameters: The random augmentation parameters of each image, such as crop offsets,
-            [B, n].
+    `inputs` are [B, C, H, W], and `random_parameters` are their draws, [B, n]. The `targets`
+    [B, ...] stay unchanged if `dense_targets` is None.
     """
     if dense_targets is None:
         return augment.apply(inputs, random_parameters), targets
@@ -391,14 +379,10 @@ def compute_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tens
     if isinstance(loss, Classes) and (weights := loss.weight_of(targets)) is not None:
         return weights * (targets.long() != TORCH_IGNORE_INDEX)
     ignored = get_ignore_index(loss)
-    class_weights = _get_class_weights(loss)
+    class_weights = None
+    if isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss):
+        class_weights = loss.weight
+    elif getattr(loss, "func", None) in (F.cross_entropy, F.nll_loss):
+        class_weights = getattr(loss, "keywords", {}).get("weight")
     is_counted = targets.long() != (TORCH_IGNORE_INDEX if ignored is None else ignored)
     return is_counted if class_weights is None else class_weights[targets * is_counted] * is_counted
-
-
-def _get_class_weights(loss: Callable[..., Tensor]) -> Tensor | None:
-    """Return the class weights [C] of a torch cross-entropy or NLL loss; None if it has none."""
-    if isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss):
-        return loss.weight
-    is_torchs = getattr(loss, "func", None) in (F.cross_entropy, F.nll_loss)
-    return getattr(loss, "keywords", {}).get("weight") if is_torchs else None

@@ -59,7 +59,15 @@ def backward_in_micro_batches(
         HookError: The batch cannot be split, or its loss is not a weighted mean of the
             micro-batches' losses.
     """
-    size = _count_examples(batch)
+    sizes = set[int]()
+    _map_batch_fields(lambda column: sizes.add(len(column)), batch)
+    if len(sizes) != 1:
+        raise HookError(
+            "accumulate splits the first dimension of a batch's entries, but their lengths are"
+            f" {sorted(sizes)}{ACCUMULATE_ADVICE}"
+        )
+    size = sizes.pop()
+
     means = list[list[MeanTerm]]()
     sums = list[list[Tensor]]()
     losses = list[Tensor]()
@@ -90,18 +98,6 @@ def backward_in_micro_batches(
         if tensor.grad is not None:
             tensor.grad.div_(total)
     return torch.stack(losses).sum() / total if losses else loss
-
-
-def _count_examples(batch: Any) -> int:
-    """Return the size of a collated batch; raise HookError if its entries differ in length."""
-    sizes = set[int]()
-    _map_batch_fields(lambda column: sizes.add(len(column)), batch)
-    if len(sizes) != 1:
-        raise HookError(
-            "accumulate splits the first dimension of a batch's entries, but their lengths are"
-            f" {sorted(sizes)}{ACCUMULATE_ADVICE}"
-        )
-    return sizes.pop()
 
 
 def _map_batch_fields(function: Callable[[Any], Any], batch: Any) -> Any:
@@ -335,22 +331,14 @@ class MicroBatchSource(NamedTuple):
 
 
 def needs_micro_batches(batch_size: int, micro_batch_size: int | None) -> bool:
-    """Return whether a batch is so large that it is automatically split into micro-batches.
-
-    This holds above 16 times `micro_batch_size`, and never if `micro_batch_size` is None.
-    """
+    """Return whether a batch is so large that it is automatically split into micro-batches."""
     return micro_batch_size is not None and batch_size > _MAX_UNSPLIT_FACTOR * micro_batch_size
 
 
 def count_micro_batches(
     batch_size: int, accumulation_steps: int, micro_batch_size: int | None
 ) -> int:
-    """Return the number of micro-batches into which a batch is split for gradient accumulation.
-
-    This is normally the user's setting `accumulation_steps`. A batch of more than 16 times
-    `micro_batch_size` examples gets enough parts that none exceeds `micro_batch_size`, unless that
-    is None.
-    """
+    """Return `accumulation_steps`, or more if a huge batch needs parts of `micro_batch_size`."""
     if micro_batch_size is None or not needs_micro_batches(batch_size, micro_batch_size):
         return accumulation_steps
     return max(accumulation_steps, -(-batch_size // micro_batch_size))

@@ -68,20 +68,17 @@ class PrivateGradients:
         def compute_one(example: Tensor, target: Tensor, key: Tensor) -> tuple[Tensor, Tensor]:
             single = Batch(batch.indices, key=key if is_random else ())
             grad = gradient_on(x, local_parts, example[None], target[None], single)
-            return join_vectors((grad.shared, grad.personal)), grad.loss
+            return _join_vectors((grad.shared, grad.personal)), grad.loss
 
-        rows, losses = map_examples(compute_one, *examples, stream.draw_bits((len(examples[0]),)))
-        point = join_vectors((x, local_parts.personal))
+        rows, losses = _map_examples(compute_one, *examples, stream.draw_bits((len(examples[0]),)))
+        point = _join_vectors((x, local_parts.personal))
         joint = self.compute_noisy_mean(rows, batch.drawn, stream) + l2 * point
         # A loss that is not finite counts as zero, as its gradient does.
-        loss = torch.where(
-            build_sampled_mask(losses, batch.drawn) & losses.isfinite(), losses, 0.0
-        ).sum()
+        is_counted = _build_sampled_mask(losses, batch.drawn) & losses.isfinite()
+        loss = torch.where(is_counted, losses, 0.0).sum() / _get_expected_batch_size(batch.drawn)
         shared = joint[: len(x)]
         personal = () if is_absent(local_parts.personal) else joint[len(x) :]
-        return StepGradient(
-            shared, personal, loss / get_expected_batch_size(batch.drawn), local_parts.buffers
-        )
+        return StepGradient(shared, personal, loss, local_parts.buffers)
 
     def compute_noisy_mean(self, rows: Tensor, drawn: Tensor, stream: KeyedStream) -> Tensor:
         """Clip and sum per-example gradients, add noise, and divide by the expected size, [P].
@@ -92,7 +89,7 @@ class PrivateGradients:
             stream: Source of the noise.
         """
         norms = l2_norm(rows)
-        is_counted = build_sampled_mask(rows, drawn) & norms.isfinite()
+        is_counted = _build_sampled_mask(rows, drawn) & norms.isfinite()
         # The scale is exactly 1 for a gradient whose norm is at most `clip`.
         scales = torch.where(is_counted, self.clip / norms.clamp(min=self.clip), 0.0)
         # 0 times infinity is NaN, which nansum skips.
@@ -102,48 +99,7 @@ class PrivateGradients:
             precise = torch.float64 if self.has_float64 else rows.dtype
             normal = stream.normal((rows.shape[1],), precise).to(rows.dtype)
             total = total + self.noise * self.clip * normal
-        return total / get_expected_batch_size(drawn)
-
-
-def map_examples(
-    function: Callable[..., tuple[Tensor, ...]], *examples: Tensor
-) -> tuple[Tensor, ...]:
-    """Apply a function to each example of a batch, with vmap or, if that fails, in a loop.
-
-    Each tensor in `examples` is [B, ...] and supplies one argument. Each result is stacked to [B,
-    ...].
-    """
-    try:
-        return map_rows(function)(*examples)  # type: ignore[return-value]
-    except RuntimeError:
-        # torch.vmap fails if the model or the loss reads tensor values in Python.
-        outcomes = [function(*one) for one in zip(*examples, strict=True)]
-        return tuple(torch.stack(parts) for parts in zip(*outcomes, strict=True))
-
-
-def join_vectors(parts: Tree) -> Tensor:
-    """Concatenate all vectors in a nested tuple; a single vector is returned without a copy."""
-    vectors = [*leaves(parts)]
-    return vectors[0] if len(vectors) == 1 else torch.cat(vectors)
-
-
-def build_sampled_mask(rows: Tensor, actual_and_expected_size: Tensor) -> Tensor:
-    """Return a mask [B] that is True for the sampled examples of a padded DP-SGD batch.
-
-    Args:
-        rows: Any tensor with one row per example, [B, ...]; the padding rows come last.
-        actual_and_expected_size: The actual and the expected size of the randomly sized batch, [2].
-    """
-    return torch.arange(len(rows), device=rows.device) < actual_and_expected_size[0]
-
-
-def get_expected_batch_size(actual_and_expected_size: Tensor) -> Tensor:
-    """Return the expected batch size, by which DP-SGD divides the noisy sum of gradients.
-
-    `actual_and_expected_size` is the pair (actual size, expected size). The result is at least 1,
-    so that a dummy step without examples does not divide by zero.
-    """
-    return actual_and_expected_size[1].clamp(min=1)
+        return total / _get_expected_batch_size(drawn)
 
 
 class StepAllowance:
@@ -209,10 +165,10 @@ class SiteGradients(PrivateGradients):
         def compute(example: Tensor, target: Tensor, key: Tensor) -> tuple[Tensor]:
             single = Batch(key.new_zeros(1), key=key if self.reader.is_random else ())
             grad = gradient_on(x, local_parts, example[None], target[None], single)
-            return (join_vectors((grad.shared, grad.personal)),)
+            return (_join_vectors((grad.shared, grad.personal)),)
 
         secret = SecretRandom()
-        point = join_vectors((x, local_parts.personal))
+        point = _join_vectors((x, local_parts.personal))
         total = torch.zeros(len(point), dtype=torch.float64)
         total = total.to(x.device) if self.has_float64 else total
         for gradient in self._iterate_example_gradients(compute, secret):
@@ -234,7 +190,7 @@ class SiteGradients(PrivateGradients):
             return
         examples = self._read_batch(rows, secret)
         if self.allowance is None:
-            yield from map_examples(compute, *examples)[0]
+            yield from _map_examples(compute, *examples)[0]
             return
         # The coordinator chooses the model, which could amplify any effect of one row on the
         # rounding of another, or fail for particular rows.
@@ -289,3 +245,35 @@ class SecretRandom:
             uniform = (self.draw_integers(count, 52) + 0.5) / 2**52
             total += torch.special.ndtri(torch.from_numpy(uniform))
         return total / 2
+
+
+def _map_examples(
+    function: Callable[..., tuple[Tensor, ...]], *examples: Tensor
+) -> tuple[Tensor, ...]:
+    """Apply a function to each example of a batch, with vmap or, if that fails, in a loop.
+
+    Each tensor in `examples` is [B, ...] and supplies one argument. Each result is stacked to
+    [B, ...].
+    """
+    try:
+        return map_rows(function)(*examples)  # type: ignore[return-value]
+    except RuntimeError:
+        # torch.vmap fails if the model or the loss reads tensor values in Python.
+        outcomes = [function(*one) for one in zip(*examples, strict=True)]
+        return tuple(torch.stack(parts) for parts in zip(*outcomes, strict=True))
+
+
+def _join_vectors(parts: Tree) -> Tensor:
+    """Concatenate all vectors in a nested tuple; a single vector is returned without a copy."""
+    vectors = [*leaves(parts)]
+    return vectors[0] if len(vectors) == 1 else torch.cat(vectors)
+
+
+def _build_sampled_mask(rows: Tensor, actual_and_expected_size: Tensor) -> Tensor:
+    """Return a mask [B] of the sampled `rows` [B, ...], which precede those that pad the batch."""
+    return torch.arange(len(rows), device=rows.device) < actual_and_expected_size[0]
+
+
+def _get_expected_batch_size(actual_and_expected_size: Tensor) -> Tensor:
+    """Return the divisor of the noisy sum; at least 1, since a dummy step has no examples."""
+    return actual_and_expected_size[1].clamp(min=1)
