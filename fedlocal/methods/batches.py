@@ -1,8 +1,7 @@
 """Draw, load and augment a client's batches in a round, and count how many the hook consumes.
 
-A client's examples as a `Dataset` and a `DataLoader`.
-
-Both follow the round of the hook that uses them, so `client.state` may keep them.
+A hook may also take the examples as a `Dataset` or a `DataLoader`. Both follow the round of the
+hook that uses them, so `client.state` may keep them.
 """
 
 import itertools
@@ -102,17 +101,9 @@ class TrainingData:
         """Return the number of batches in a client's round."""
         steps_per_epoch = np.array([self.clients.epoch(client, self.batch_size)])
         if type(self.period) is Epochs:
-            steps_per_epoch = steps_per_epoch * self.period.drawn_shares(
-                seed, round_index, np.array([client])
-            )
+            shares = self.period.drawn_shares(seed, round_index, np.array([client]))
+            steps_per_epoch = steps_per_epoch * shares
         return int(self.period.steps((), round_index, steps_per_epoch)[0])
-
-    def select_examples(self, client: int, round_index: int, rows: IntArray) -> ExampleSet:
-        """Return the examples at `rows`, or their poisoned versions if the client is attacking."""
-        poison = self.poison
-        if poison and client in poison.attack.ids and round_index >= poison.attack.from_round:
-            return ExampleSet(poison.source, poison.rows[rows].astype(np.int64))
-        return ExampleSet(self.source, rows)
 
 
 @dataclass
@@ -184,6 +175,11 @@ class BatchDrawer:
         return TrainingDataset(examples, data.augment, data.dense, rng)
 
     @property
+    def current(self) -> BatchDrawer:
+        """The drawer that a loader or dataset created from this one should use now."""
+        return self.successor or self
+
+    @property
     def has_read_dataset(self) -> bool:
         """True if this process has read an example of `dataset`."""
         return "dataset" in vars(self) and self.dataset.was_read
@@ -218,18 +214,16 @@ class BatchDrawer:
         skip = next(self._rng_offsets)
         rng = self._create_rng(Purpose.BATCHES, skip)
         rows = data.clients.draw_round_batches(self.client, steps, data.batch_size, rng)
-        return RoundBatches(
-            self, self._load_batches(self._select_examples(rows), rows.size, skip), steps
-        )
+        batches = self._load_batches(self._select_examples(rows), rows.size, skip)
+        return RoundBatches(self, batches, steps)
 
     def draw_order(self) -> IntArray:
         """Return the order of a new epoch, as indices into `dataset`."""
         if self.cursor is not None and not self.cursor.accepts_own_loaders:
             reject_custom_loader(self.cursor.sequences.order)
         self.has_used_sampler = True
-        return self.epoch.draw_order(
-            self._create_rng(Purpose.BATCHES, next(self._epoch_rng_offsets))
-        )
+        rng = self._create_rng(Purpose.BATCHES, next(self._epoch_rng_offsets))
+        return self.epoch.draw_order(rng)
 
     def draw_epoch(self, steps: int, drop_last: bool) -> RoundBatches:
         """Return the `steps` batches of one pass over `client.loader()`.
@@ -275,9 +269,8 @@ class BatchDrawer:
         prefetch_count = steps
         while steps:
             rows = cursor.sequences.draw(self.client, cursor.position, prefetch_count)
-            for batch in self._load_batches(
-                self._select_examples(rows), rows.size, next(self._rng_offsets)
-            ):
+            examples = self._select_examples(rows)
+            for batch in self._load_batches(examples, rows.size, next(self._rng_offsets)):
                 steps -= 1
                 cursor.position += 1
                 expected_position = cursor.position
@@ -289,7 +282,11 @@ class BatchDrawer:
 
     def _select_examples(self, rows: IntArray) -> ExampleSet:
         """Return the examples at `rows`, poisoned if this client attacks in this round."""
-        return self._data.select_examples(self.client, self._round_index, rows)
+        poison = self._data.poison
+        if poison and self.client in poison.attack.ids:
+            if self._round_index >= poison.attack.from_round:
+                return ExampleSet(poison.source, poison.rows[rows].astype(np.int64))
+        return ExampleSet(self._data.source, rows)
 
     def _load_batches(self, examples: ExampleSet, length: int, skip: int) -> Iterator[Any]:
         """Load, augment and yield one batch per step.
@@ -311,19 +308,15 @@ class BatchDrawer:
             if data.augment != NoAugment():
                 images, targets = batch
                 if draws is None:
-                    draws = self._draw_augmentation(rows, images, skip)
+                    rng = self._create_rng(Purpose.AUGMENTATION, skip)
+                    height, width = images.shape[-2:]
+                    drawn = data.augment.draw(rng, len(rows), rows.shape[1], (height, width))
+                    draws = torch.tensor(drawn, device=images.device)
                 batch_draws = draws[step, : ends[step]]
                 batch = augment_batch(data.augment, data.dense, images, targets, batch_draws)
             self.random_steps += 1
             self.missing_examples += max(0, rows.shape[1] - ends[step])
             yield batch
-
-    def _draw_augmentation(self, rows: IntArray, images: Tensor, skip: int) -> Tensor:
-        """Draw the augmentation parameters for `rows` [steps, b]; `images` give size and device."""
-        rng = self._create_rng(Purpose.AUGMENTATION, skip)
-        height, width = images.shape[-2:]
-        draws = self._data.augment.draw(rng, len(rows), rows.shape[1], (height, width))
-        return torch.tensor(draws, device=images.device)
 
     def _create_rng(self, purpose: Purpose, skip: int) -> np.random.Generator:
         """Return the random generator of this client and round, advanced by `skip` blocks."""
@@ -437,18 +430,18 @@ class ClientDataset(Dataset[Any]):
         return len(self._drawer.dataset)
 
     def __getitem__(self, index: int) -> Any:
-        return _get_current_drawer(self._drawer).dataset[index]
+        return self._drawer.current.dataset[index]
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
-        return _get_current_drawer(self._drawer).dataset.__getitems__(indices)
+        return self._drawer.current.dataset.__getitems__(indices)
 
     def __reduce__(self) -> Any:
         # A worker that is not forked gets the examples without the run.
-        return _return_unchanged, (_get_current_drawer(self._drawer).dataset,)
+        return _return_unchanged, (self._drawer.current.dataset,)
 
     def collate_fn(self, items: list[Any]) -> Any:
         """Join examples into a batch on the CPU, as the run does."""
-        return _get_current_drawer(self._drawer).dataset.collate_fn(items)
+        return self._drawer.current.dataset.collate_fn(items)
 
 
 class ClientLoader(DataLoader[Any]):
@@ -471,7 +464,7 @@ class ClientLoader(DataLoader[Any]):
 
     def __iter__(self) -> Iterator[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
         # A generator draws nothing for an iterator that a library creates and discards.
-        yield from _get_current_drawer(self._drawer).draw_epoch(len(self), self.drop_last)
+        yield from self._drawer.current.draw_epoch(len(self), self.drop_last)
 
 
 class _EpochSampler(Sampler[int]):
@@ -484,7 +477,7 @@ class _EpochSampler(Sampler[int]):
         return self._drawer.epoch.length
 
     def __iter__(self) -> Iterator[int]:
-        yield from _get_current_drawer(self._drawer).draw_order().tolist()
+        yield from self._drawer.current.draw_order().tolist()
 
 
 def is_client_loader_or_dataset(value: Any) -> bool:
@@ -495,14 +488,6 @@ def is_client_loader_or_dataset(value: Any) -> bool:
     if type(value) is Subset:
         return is_client_loader_or_dataset(value.dataset)
     return isinstance(value, ClientDataset | ClientLoader)
-
-
-def _get_current_drawer(original: BatchDrawer) -> BatchDrawer:
-    """Return the batch source that a loader or dataset created from `original` should use now.
-
-    One created in `setup_client` is redirected to the current round's source while `train` runs.
-    """
-    return original.successor or original
 
 
 def _return_unchanged(value: Any) -> Any:

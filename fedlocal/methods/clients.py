@@ -148,9 +148,7 @@ class ClientRunner:
                 )
 
             # Prepare the reply and the logs for the server.
-            reply, residual = self._compress_reply(
-                client_id, reply, message=message, stored=stored, schedule=schedule
-            )
+            reply, residual = self._compress_reply(client_id, reply, message, stored, schedule)
             reply = pack(reply, "the reply", sim.constants)
             logs = get_logged_metrics(client).compute_means() | watch.report() | schedule.report()
             logs |= self._training_watch.report(
@@ -167,13 +165,7 @@ class ClientRunner:
             next_stored = setup.store.save(state, residual, **notes)
         # A state that equals the initial state need not be stored.
         is_initial = not next_stored.tensors and next_stored == setup.initial_state
-        return Update(
-            client=client_id,
-            reply=reply,
-            steps=drawer.steps,
-            logs=logs,
-            stored=None if is_initial else next_stored,
-        )
+        return Update(client_id, reply, drawer.steps, logs, None if is_initial else next_stored)
 
     def score(
         self, client_id: int, number: int, model: Packed | None, stored: Packed | None
@@ -233,19 +225,15 @@ class ClientRunner:
     def _set_up_client(self, client_id: int) -> _ClientSetup:
         """Run `setup_client`, and record the objects that it created and their initial values."""
         sim = self._sim
-        call = HookCall("setup_client", 0, client_id)
         if not sim.keeps_models and not overrides_hook(sim.method, "setup_client"):
             # Without a hook, there is no change to look for.
-            self._working_model.reset()
-            store = StateStore(sim, "client", {}, self._working_model)
-            model = self._working_model.module
+            working = self._working_model
+            model = working.reset()
+            store = StateStore(sim, "client", {}, working)
             return _ClientSetup(
-                model=model,
-                working_model=self._working_model,
-                eval_layers=[],
-                store=store,
-                initial_state=store.save({}),
+                model, working, eval_layers=[], store=store, initial_state=store.save({})
             )
+        call = HookCall("setup_client", 0, client_id)
         with sim.hooks.locate_errors(call):
             model = sim.create_model(client_id) if sim.keeps_models else self._working_model.reset()
             drawer = self._create_drawer(client_id, round_index=0, position=0)
@@ -256,17 +244,14 @@ class ClientRunner:
                 sim.hooks.run(call, self._create_client_view(call, model.train(), state, schedule))
             working = None if sim.keeps_models else self._working_model.record_setup()
             store = StateStore(sim, "client", state, working or model)
-            eval_layers = list_layers_kept_in_eval_mode(model)
-            optimizers = [*schedule.records]
-            used_drawer = drawer if drawer.has_given_data else None
             return _ClientSetup(
                 model=model,
                 working_model=working,
-                eval_layers=eval_layers,
+                eval_layers=list_layers_kept_in_eval_mode(model),
+                optimizers=[*schedule.records],
+                drawer=drawer if drawer.has_given_data else None,
                 store=store,
                 initial_state=store.save(state),
-                optimizers=optimizers,
-                drawer=used_drawer,
             )
 
     def _create_drawer(self, client_id: int, round_index: int, position: int) -> BatchDrawer:
@@ -286,13 +271,12 @@ class ClientRunner:
         """Return the `Client` object that a hook receives."""
         sim = self._sim
         client_id = call.client or 0
-        size = int(sim.clients.sizes[client_id])
         return Client(
             id=client_id,
             round=call.round,
             model=model,
             loss=sim.client_loss,
-            num_examples=size,
+            num_examples=int(sim.clients.sizes[client_id]),
             state=state,
             device=sim.device,
             public=sim.public,
@@ -315,11 +299,7 @@ def _build_batch_count_log_entry(
     """Return a log entry that tells the server how many batches a client consumed in `train`.
 
     The result is empty with `batch_order=round`, where no position carries over to the next round.
-
-    Args:
-        drawer: The client's source of batches in this round.
-        start_position: The client's position in its sequence of batches before the round.
-        has_uncounted_steps: Whether `train` changed weights in steps that `drawer` did not count.
+    `has_uncounted_steps` says that `train` changed weights in steps that `drawer` did not count.
 
     Raises:
         MethodError: `train` bypassed the client's batch sequence with a custom loader.

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from math import isclose
+from operator import mul
 from typing import Any
 
 import numpy as np
@@ -15,7 +16,7 @@ from fedlocal.methods.simulation import MethodSimulation, SetScores
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
 from fedlocal.rounds.evaluations.client_columns import Columns
 from fedlocal.rounds.evaluations.columns import TRAIN_OBJECTIVE
-from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, CustomMetrics
+from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
 from fedlocal.rounds.evaluations.model_metrics import compute_model_metrics
 from fedlocal.rounds.evaluations.model_outputs import split_evaluation_batches
 from fedlocal.rounds.evaluations.scoring import ClientScore, Scores, compute_perplexity
@@ -48,10 +49,8 @@ def evaluate_client_model(
     client = call.client or 0
     sets = dict[str, ExampleSet | None]()
     if sim.keeps_models:
-        sets = {
-            "train": _select_train_loss_examples(sim, client),
-            **_get_global_evaluation_sets(sim),
-        }
+        sets["train"] = _select_train_loss_examples(sim, client)
+        sets |= _get_global_evaluation_sets(sim)
     if sim.client_test is not None and client in sim.client_ids:
         rows = sim.client_test.rows[client]
         sets["client"] = ExampleSet(sim.client_test_source, rows) if len(rows) else None
@@ -60,12 +59,9 @@ def evaluate_client_model(
 
 def average_client_scores(sim: MethodSimulation, scores: Mapping[int, SetScores]) -> Columns:
     """Average the personal models' metrics over clients; `train_*` are weighted by examples."""
-    client_columns = {
-        client: _flatten_scores_to_columns(client_values)
-        for client, client_values in scores.items()
-    }
-    aligned = sim.metrics.align_scores([*client_columns.values()], ("test_", "validation_"))
-    client_columns = dict(zip(client_columns, aligned, strict=True))
+    flattened = [*map(_flatten_scores_to_columns, scores.values())]
+    aligned = sim.metrics.align_scores(flattened, ("test_", "validation_"))
+    client_columns = dict(zip(scores, aligned, strict=True))
     weighted = average_over_clients(client_columns, sim.clients.counts)
     means = average_over_clients(client_columns)
     means |= {name: value for name, value in weighted.items() if name.startswith("train_")}
@@ -73,11 +69,27 @@ def average_client_scores(sim: MethodSimulation, scores: Mapping[int, SetScores]
         return means
     for name in ("test", "validation"):
         loss = means.get(f"{name}_loss")
-        set_scores = [
-            client_values[name].values for client_values in scores.values() if name in client_values
-        ]
+        set_scores = [by_set[name].values for by_set in scores.values() if name in by_set]
         if loss is not None and all(map(_is_perplexity_exp_loss, set_scores)):
             means[f"{name}_perplexity"] = compute_perplexity(loss)
+    return means
+
+
+def average_over_clients(
+    values: Mapping[int, Mapping[str, float | None]], weights: Any = None
+) -> dict[str, float | None]:
+    """Return the mean of each metric over the clients that report it, or None if none does.
+
+    `values` and `weights` are indexed by client id; without `weights`, all clients count equally.
+    """
+    means: dict[str, float | None] = {}
+    for name in dict.fromkeys(name for metrics in values.values() for name in metrics):
+        reported = {
+            k: value for k, metrics in values.items() if (value := metrics.get(name)) is not None
+        }
+        client_weights = [1.0 if weights is None else float(weights[client]) for client in reported]
+        products = map(mul, client_weights, reported.values(), strict=True)
+        means[name] = sum(products) / sum(client_weights) if reported else None
     return means
 
 
@@ -164,22 +176,11 @@ def _evaluate_on_dataset(
         trained = (parameter for parameter in load_model().parameters() if parameter.requires_grad)
         values[_L2_TERM] = decay / 2 * sum_squares(trained)
     default = evaluation.score or ClientScore({}, {})
-    return _attach_metric_states(values, default, metrics)
-
-
-def _attach_metric_states(
-    hook_scores: Scores, default_score: ClientScore, metrics: CustomMetrics
-) -> ClientScore:
-    """Return an `evaluate` hook's scores with the statistics that pool each metric across clients.
-
-    These statistics, the metric states, come from `default_score`, the result of the built-in
-    evaluation. A metric's state is dropped if the hook returned a different value for it in
-    `hook_scores`.
-    """
-    # Compare reprs, so that two NaNs are equal.
-    changed = {k for k, v in default_score.values.items() if repr(hook_scores.get(k)) != repr(v)}
-    valid = (k for k in default_score.states if changed.isdisjoint(metrics.list_score_names(k)))
-    return ClientScore(hook_scores, {key: default_score.states[key] for key in valid})
+    # The default evaluation's states pool a metric across clients, unless the hook has returned
+    # another value for it. Compare reprs, so that two NaNs are equal.
+    changed = {k for k, v in default.values.items() if repr(values.get(k)) != repr(v)}
+    valid = (k for k in default.states if changed.isdisjoint(metrics.list_score_names(k)))
+    return ClientScore(values, {key: default.states[key] for key in valid})
 
 
 def convert_scores_to_floats(result: Any) -> Scores:
@@ -232,25 +233,3 @@ def _select_train_loss_examples(sim: MethodSimulation, client: int) -> ExampleSe
     positions = np.searchsorted(evaluated_rows, client_rows) % len(evaluated_rows)
     rows = client_rows[evaluated_rows[positions] == client_rows]
     return ExampleSet(sim.train.source, rows if len(rows) else client_rows[:1])
-
-
-def average_over_clients(
-    values: Mapping[int, Mapping[str, float | None]], weights: Any = None
-) -> dict[str, float | None]:
-    """Return the mean of each metric over the clients that report it, or None if none does.
-
-    Args:
-        values: Each client's metrics by name, keyed by client id.
-        weights: The clients' weights, indexed by client id; None for equal weights.
-    """
-    means: dict[str, float | None] = {}
-    for name in dict.fromkeys(name for metrics in values.values() for name in metrics):
-        reported = {
-            k: value for k, metrics in values.items() if (value := metrics.get(name)) is not None
-        }
-        client_weights = [1.0 if weights is None else float(weights[client]) for client in reported]
-        products = (
-            weight * value for weight, value in zip(client_weights, reported.values(), strict=True)
-        )
-        means[name] = sum(products) / sum(client_weights) if reported else None
-    return means

@@ -84,12 +84,13 @@ class HookRunner:
 
         Call this inside a `locate_errors` block.
         """
-        seed = self._derive_seed(call)
+        participant = 0 if call.client is None else call.client + 1
+        rng = create_generator(self._seed, Purpose.HOOKS, participant, call.round)
+        seed = int(rng.integers(1 << 32, size=HOOKS.index(call.hook) + 1)[-1])
         device_seeding = nullcontext()
         if self._device.type != "cpu":
-            device_seeding = use_seeded_global_generators(
-                torch.tensor(seed, device="cpu"), self._device
-            )
+            key = torch.tensor(seed, device="cpu")
+            device_seeding = use_seeded_global_generators(key, self._device)
         writes_before = self._count_public_writes()
         with (
             use_default_torch_modes(self._device),
@@ -126,14 +127,15 @@ class HookRunner:
                 yield
         except Exception as error:
             if not getattr(error, "is_located", False):
-                _add_error_location(error, self._describe_call(call))
+                client = "" if call.client is None else f", client {call.client}"
+                when = f", round {call.round}" if call.round else ""
+                place = f"{type(self._method).__name__}.{call.hook}{client}{when}"
+                if isinstance(error, HookError):
+                    error.args = (f"{place}: {error}",)
+                else:
+                    error.add_note(f"in {place}")
+                vars(error)["is_located"] = True
             raise
-
-    def _derive_seed(self, call: HookCall) -> int:
-        """Return the seed of the global random generators for this hook, client and round."""
-        participant = 0 if call.client is None else call.client + 1
-        rng = create_generator(self._seed, Purpose.HOOKS, participant, call.round)
-        return int(rng.integers(1 << 32, size=HOOKS.index(call.hook) + 1)[-1])
 
     def _record_lr_read(self) -> None:
         """Record that a hook has read `Method.lr`."""
@@ -142,24 +144,6 @@ class HookRunner:
     def _count_public_writes(self) -> int:
         """Return the number of in-place writes to the public data; 0 unless it is a tensor."""
         return count_inplace_writes(self._public) if isinstance(self._public, torch.Tensor) else 0
-
-    def _describe_call(self, call: HookCall) -> str:
-        """Return a location for error messages, such as "MyMethod.train, client 3, round 2"."""
-        client = "" if call.client is None else f", client {call.client}"
-        when = f", round {call.round}" if call.round else ""
-        return f"{type(self._method).__name__}.{call.hook}{client}{when}"
-
-
-def _add_error_location(error: Exception, place: str) -> None:
-    """Add to an exception where it happened, such as "MyMethod.train, client 3, round 2".
-
-    `place` is prefixed to the message of a HookError, and added as a note to any other error.
-    """
-    if isinstance(error, HookError):
-        error.args = (f"{place}: {error}",)
-    else:
-        error.add_note(f"in {place}")
-    vars(error)["is_located"] = True
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from fedlocal.methods.packing import (
     Constants,
     Flag,
     Packed,
-    compute_finite_flag,
+    are_all_finite,
     convert_to_python_bools,
     copy_tensor,
     is_dense,
@@ -67,18 +67,15 @@ def count_message_bytes(message: Packed, dtype: torch.dtype) -> int:
         len(leaf.encode(errors="replace")) if isinstance(leaf, str) else dtype.itemsize
         for leaf in _list_plain_values(structure)
     )
-    return (
-        OVERHEAD + sum(leaf_sizes) + sum(_count_tensor_bytes(one, dtype) for one in message.tensors)
-    )
+    tensor_sizes = (_count_tensor_bytes(one, dtype) for one in message.tensors)
+    return OVERHEAD + sum(leaf_sizes) + sum(tensor_sizes)
 
 
 def is_finite(message: Packed) -> bool:
     """Return whether a message has neither NaN nor an infinite number."""
     values = _list_plain_values(json.loads(message.structure))
     numbers = (value for value in values if isinstance(value, float))
-    return all(map(isfinite, numbers)) and all(
-        convert_to_python_bools(map(compute_finite_flag, message.tensors))
-    )
+    return all(map(isfinite, numbers)) and are_all_finite(message.tensors)
 
 
 class Outbox:
@@ -104,14 +101,12 @@ class Outbox:
 
 def _equals_previous_tensor(tensor: Tensor, previous: Tensor | None) -> Flag:
     """Return whether a tensor equals `previous`, its counterpart in an earlier message."""
-    if previous is not None and _is_cpu_float32(tensor) and _is_cpu_float32(previous):
+    if previous is None:
+        return False
+    if all(one.is_cpu and one.dtype == torch.float32 for one in (tensor, previous)):
         # Unlike `torch.equal`, NumPy compares with vector instructions.
         return bool((tensor.numpy(force=True) == previous.numpy(force=True)).all())
     return is_identical_tensor(tensor, previous)
-
-
-def _is_cpu_float32(tensor: Tensor) -> bool:
-    return tensor.is_cpu and tensor.dtype == torch.float32
 
 
 def _count_tensor_bytes(tensor: Tensor, dtype: torch.dtype) -> int:
@@ -169,9 +164,7 @@ class UpdateLink:
             k for k, one in entries.items() if isinstance(one, nn.Parameter) and k not in keys
         ]
         start = spec.flat(named, like if like.dtype in DTYPES else like.float())
-        return cls(
-            uplink=uplink.bind(spec), spec=spec, keys=keys, frozen=frozen, start=start, seed=seed
-        )
+        return cls(uplink.bind(spec), spec, keys, frozen, start, seed)
 
     @property
     def is_compressed(self) -> bool:

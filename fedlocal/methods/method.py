@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -24,7 +24,7 @@ from fedlocal.objective.network.frozen import get_state_without_quantized, is_qu
 from fedlocal.objective.precision import call_in_at_least_float32, widen_to_float32
 from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
-from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
+from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.utils.checks import MethodError
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.user_code import mark_package_as_user_code
@@ -32,7 +32,7 @@ from fedlocal.utils.user_code import mark_package_as_user_code
 _on_read = ContextVar[Callable[[], None] | None]("on_rate_read", default=None)
 
 
-def getattr_tracking_lr_reads(method: object, name: str) -> Any:
+def _getattr_tracking_lr_reads(method: object, name: str) -> Any:
     """Return an attribute of a `fedlocal.Method`, and notify a listener if it is `lr`.
 
     This implements `Method.__getattribute__`, so that a run can warn of a method that never reads
@@ -98,7 +98,7 @@ class Method:
 
     # Hidden from type checkers, which would otherwise accept any attribute.
     if not TYPE_CHECKING:
-        __getattribute__ = getattr_tracking_lr_reads
+        __getattribute__ = _getattr_tracking_lr_reads
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         """Count the subclass's package as the user's code, even if it is installed."""
@@ -173,7 +173,7 @@ class Method:
             replies: The pairs (client id, reply) in the order of the ids. Iterate over them once:
                 a running sum needs the memory of one reply, and `dict(replies)` keeps all.
         """
-        count = average_into_global_model(server, replies)
+        count = _average_into_global_model(server, replies)
         if not count and server.model is not None and not self.keeps_models:
             warn(
                 f"no reply of {type(self).__name__}.train has weights, so the global model stays as"
@@ -193,7 +193,12 @@ class Method:
             batches: The batches of the set, on the device and not augmented. Their `dataset` has
                 its examples.
         """
-        return evaluate_batches(model, batches)
+        if (evaluation := CURRENT_EVALUATION.get(None)) is None:
+            raise MethodError(
+                "the default evaluate needs the run's loss; call it only from evaluate"
+            )
+        evaluation.score = evaluation.scorer.score(model, batches, evaluation.sizes)
+        return dict(evaluation.score.values)
 
 
 def _get_state_dict_to_send(method: Method, model: nn.Module) -> dict[str, Any]:
@@ -214,13 +219,11 @@ def _run_forward_backward(client: Client, task: Task, batch: Any) -> Tensor:
         return loss.detach()
 
     def compute_loss(micro_batch: Any) -> Tensor:
-        return call_in_at_least_float32(
-            client.loss, *task.compute_tensors(client.model, micro_batch)
-        )
+        output, targets = task.compute_tensors(client.model, micro_batch)
+        return call_in_at_least_float32(client.loss, output, targets)
 
-    return backward_in_micro_batches(
-        compute_loss, batch, task.micro_batches, client.model.parameters()
-    )
+    parameters = client.model.parameters()
+    return backward_in_micro_batches(compute_loss, batch, task.micro_batches, parameters)
 
 
 def _run_local_steps(client: Client, optimizer: torch.optim.Optimizer, task: Task) -> None:
@@ -282,7 +285,7 @@ class _RunningMean:
 
 
 @torch.no_grad()
-def average_into_global_model(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
+def _average_into_global_model(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
     """Set the global model to the weighted mean of the clients' `state_dict`s, as FedAvg does.
 
     `replies` holds (client id, `state_dict`) pairs. A reply may be partial or None, so each entry
@@ -313,36 +316,26 @@ def average_into_global_model(server: Server, replies: Iterable[tuple[int, Any]]
 
 
 def _extract_reply_tensors(
-    client_id: Any, reply: Any, global_state_dict: Mapping[str, Any]
+    client: Any, reply: Any, entries: Mapping[str, Any]
 ) -> dict[str, Tensor]:
-    """Return a reply's dense tensors by name.
+    """Return a reply's dense tensors by name; raise MethodError unless they fit these `entries`."""
 
-    Raises:
-        MethodError: A key or shape does not match `global_state_dict`, the global model's
-            `state_dict`.
-    """
+    def refuse(problem: str) -> NoReturn:
+        raise MethodError(
+            f"the reply of client {client} {problem}, and the default aggregate averages"
+            " state_dicts of the global model; define aggregate for other replies"
+        )
+
     if reply is None:
         return {}
     if not isinstance(reply, Mapping):
-        raise _create_reply_error(client_id, f"is a {type(reply).__name__}")
+        refuse(f"is a {type(reply).__name__}")
     for name, value in reply.items():
-        if name not in global_state_dict:
-            raise _create_reply_error(
-                client_id, f"has the key {name!r}, which the global model lacks"
-            )
-        if getattr(value, "shape", None) != getattr(global_state_dict[name], "shape", None):
-            raise _create_reply_error(
-                client_id, f"has {name!r} in another shape than the global model"
-            )
+        if name not in entries:
+            refuse(f"has the key {name!r}, which the global model lacks")
+        if getattr(value, "shape", None) != getattr(entries[name], "shape", None):
+            refuse(f"has {name!r} in another shape than the global model")
     return {name: value for name, value in reply.items() if is_dense(value)}
-
-
-def _create_reply_error(client_id: Any, problem: str) -> MethodError:
-    """Return the error for a reply that the default aggregation cannot average."""
-    return MethodError(
-        f"the reply of client {client_id} {problem}, and the default aggregate averages state_dicts"
-        " of the global model; define aggregate for other replies"
-    )
 
 
 @dataclass
@@ -374,19 +367,3 @@ class WidenedLoss(partial[Tensor]):
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.func, name)
-
-
-def evaluate_batches(model: Any, batches: Iterable[Any]) -> Scores:
-    """Evaluate a model on all batches, as the default `Method.evaluate` does.
-
-    Returns:
-        The scores by name: the loss, the run's configured metrics, and accuracy, r2 or perplexity
-        where they are defined.
-
-    Raises:
-        MethodError: No `evaluate` hook is running, so the run's loss and metrics are unknown.
-    """
-    if (evaluation := CURRENT_EVALUATION.get(None)) is None:
-        raise MethodError("the default evaluate needs the run's loss; call it only from evaluate")
-    evaluation.score = evaluation.scorer.score(model, batches, evaluation.sizes)
-    return dict(evaluation.score.values)

@@ -43,14 +43,13 @@ class ClientModelWatch:
 
     def report(self) -> dict[str, float]:
         """Return a log entry for `UPDATED_STATISTICS` and `UNFROZE_PARAMETERS`, if each applies."""
-        diagnostics = {
-            UPDATED_STATISTICS: len(self._statistics)
-            and not are_equal(_concatenate_norm_running_means(self._model), self._statistics),
-            UNFROZE_PARAMETERS: any(
-                one.requires_grad or one.grad is not None for one in self._frozen
-            ),
-        }
-        return {name: 1.0 for name, holds in diagnostics.items() if holds}
+        logs = dict[str, float]()
+        before = self._statistics
+        if len(before) and not are_equal(_concatenate_norm_running_means(self._model), before):
+            logs[UPDATED_STATISTICS] = 1.0
+        if any(one.requires_grad or one.grad is not None for one in self._frozen):
+            logs[UNFROZE_PARAMETERS] = 1.0
+        return logs
 
 
 class GlobalModelWatch:
@@ -91,8 +90,25 @@ class GlobalModelWatch:
 
     def end_round(self, diagnostics: set[str]) -> None:
         """Issue warnings after aggregation; `diagnostics` are those that any client reported."""
-        self._warn_of_stale_statistics(diagnostics)
-        self._check_loss_buffers()
+        is_stale = UPDATED_STATISTICS in diagnostics and are_equal(
+            _concatenate_norm_running_means(self._model), self._statistics
+        )
+        if is_stale and self._checksums and _compute_checksums(self._model) != self._checksums:
+            self._sim.hooks.warn_once(
+                "statistics",
+                "server.model is evaluated with its initial running statistics (BatchNorm),"
+                " although its parameters move and the clients update their statistics; send and"
+                " aggregate the buffers too",
+            )
+
+        for name, buffer in _list_loss_buffers(self._sim.loss):
+            if not are_equal(buffer, self._loss_buffers.get(name, buffer)):
+                self._sim.hooks.refuse_lost_state(
+                    "loss",
+                    f"the buffer {name} of the loss changes, but all clients and evaluations share"
+                    " the loss and it is not stored; create such a loss in client.state",
+                )
+
         if UNFROZE_PARAMETERS in diagnostics:
             self._frozen.clear()
         self._warn_of_frozen_parameters()
@@ -108,29 +124,6 @@ class GlobalModelWatch:
                 f"setup_server changes {change}, but the columns client_* score the global"
                 " weights in the initial model; change the model that the run is given",
             )
-
-    def _warn_of_stale_statistics(self, diagnostics: set[str]) -> None:
-        """Warn if the global model is trained but keeps its initial BatchNorm statistics."""
-        is_stale = UPDATED_STATISTICS in diagnostics and are_equal(
-            _concatenate_norm_running_means(self._model), self._statistics
-        )
-        if is_stale and self._checksums and _compute_checksums(self._model) != self._checksums:
-            self._sim.hooks.warn_once(
-                "statistics",
-                "server.model is evaluated with its initial running statistics (BatchNorm),"
-                " although its parameters move and the clients update their statistics; send and"
-                " aggregate the buffers too",
-            )
-
-    def _check_loss_buffers(self) -> None:
-        """Refuse a change to a buffer of the loss module, which all clients share."""
-        for name, buffer in _list_loss_buffers(self._sim.loss):
-            if not are_equal(buffer, self._loss_buffers.get(name, buffer)):
-                self._sim.hooks.refuse_lost_state(
-                    "loss",
-                    f"the buffer {name} of the loss changes, but all clients and evaluations share"
-                    " the loss and it is not stored; create such a loss in client.state",
-                )
 
     def _warn_of_frozen_parameters(self) -> None:
         """Warn of frozen parameters that have changed or that a message carries needlessly."""
@@ -167,9 +160,8 @@ class GlobalModelWatch:
                 continue
             same_shape = [one for one in trained if one.shape == frozen.shape]
             for sent in (one for one in message.tensors if one.shape == frozen.shape):
-                is_copy = are_equal(frozen.to(sent), sent) and not any(
-                    map(frozen.equal, same_shape)
-                )
+                is_equal = are_equal(frozen.to(sent), sent)
+                is_copy = is_equal and not any(map(frozen.equal, same_shape))
                 if is_copy or not (same_shape or sent.bool().any()):
                     return name
         return ""
@@ -262,12 +254,10 @@ class LostModelStateWatch:
             return
         for name, param in parameters:
             if is_dense(param.grad):
-                is_same = (
-                    param.grad is self._gradient()
-                    and count_inplace_writes(param.grad) > self._writes
-                )
+                writes = count_inplace_writes(param.grad)
+                is_same = param.grad is self._gradient() and writes > self._writes
                 self._gradient = ref(param.grad)
-                self._writes = count_inplace_writes(param.grad)
+                self._writes = writes
                 self._accumulating_name = name if is_same else None
 
     def _check_attributes(self) -> None:
@@ -323,31 +313,20 @@ class LostModelStateWatch:
             yield
 
 
-def _is_attribute_reset_each_round(
-    first_round_values: list[Any], later_round_values: list[Any]
-) -> bool:
+def _is_attribute_reset_each_round(first_round: list[Any], later_round: list[Any]) -> bool:
     """Return whether a model attribute changes in training but starts over in the next round.
 
     This heuristic recognizes state, such as a step counter, that is lost when the model is reset.
-
-    Args:
-        first_round_values: The attribute's values in one round: before each of the first two
-            batches, and after `train`. A tensor is represented by the pair (shape, norm).
-        later_round_values: The corresponding values in a later round.
+    Each argument holds the attribute's values in one round: before each of the first two batches,
+    and after `train`. A tensor is represented by the pair (shape, norm).
     """
-    last = later_round_values[-1]
+    last = later_round[-1]
     if isinstance(last, tuple):
         # A cache has the same values whenever it has the same shape.
-        is_restarted = (
-            first_round_values[-1] != last and first_round_values[0] == later_round_values[0]
-        )
-        return (
-            is_restarted
-            and isinstance(first_round_values[-1], tuple)
-            and first_round_values[-1][0] == last[0]
-        )
-    return first_round_values[:2] == later_round_values[:2] and (
-        len({*first_round_values}) == 3 or first_round_values == [last - 1, last]
+        is_restarted = first_round[-1] != last and first_round[0] == later_round[0]
+        return is_restarted and isinstance(first_round[-1], tuple) and first_round[-1][0] == last[0]
+    return first_round[:2] == later_round[:2] and (
+        len({*first_round}) == 3 or first_round == [last - 1, last]
     )
 
 
@@ -376,10 +355,8 @@ def _snapshot_transient_attributes(
         elif is_dense(value) and (name in buffers or _is_updated_in_forward(layer, key)):
             norm = (widen_to_float32(value.detach()) * 1.0).norm().item()
             attributes[name] = value.shape, repr(norm)
-    return {
-        name: attributes[name]
-        for name in exclude_torchmetrics_paths(model, attributes, keeps_aggregates=True)
-    }
+    kept = exclude_torchmetrics_paths(model, attributes, keeps_aggregates=True)
+    return {name: attributes[name] for name in kept}
 
 
 def _is_updated_in_forward(layer: nn.Module | None, attribute: str) -> bool:

@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from fedlocal.methods.batches import BatchDrawer
-from fedlocal.methods.packing import compute_finite_flag, convert_to_python_bools
+from fedlocal.methods.packing import are_all_finite
 from fedlocal.methods.protocol import (
     CHANGED_LR,
     MEAN_LR,
@@ -61,7 +61,8 @@ class ClientOptimizer(torch.optim.Optimizer):
             p.grad for group in self.param_groups for p in group["params"] if p.grad is not None
         ]
         if grads:
-            norm = torch.stack([*map(_compute_norm, grads)]).norm()
+            values = (one.coalesce().values() if one.is_sparse else one for one in grads)
+            norm = torch.stack([l2_norm(widen_to_float32(one).flatten()) for one in values]).norm()
             # An overflow must not look like a gradient of zero; see `clip_to_norm`.
             factor = torch.where(norm.isinf(), torch.nan, (limit / norm).clamp(max=1.0))
             for grad in grads:
@@ -215,7 +216,7 @@ def apply_lr_schedule(optimizer: ClientOptimizer) -> None:
 def has_non_finite_gradient(parameters: Iterable[Tensor]) -> bool:
     """Return whether a gradient is not finite, so that a `GradScaler` would skip its step."""
     gradients = (one.grad for one in parameters if one.grad is not None and not one.grad.is_sparse)
-    return not all(convert_to_python_bools(map(compute_finite_flag, gradients)))
+    return not are_all_finite(gradients)
 
 
 def densify_gradients(optimizer: torch.optim.Optimizer) -> None:
@@ -227,36 +228,24 @@ def densify_gradients(optimizer: torch.optim.Optimizer) -> None:
     for group in optimizer.param_groups:
         if group["weight_decay"] or group.get("momentum", True):
             for param in group["params"]:
-                if param.requires_grad and (param.grad is None or param.grad.is_sparse):
-                    param.grad = (
-                        torch.zeros_like(param) if param.grad is None else param.grad.to_dense()
-                    )
+                if param.requires_grad and param.grad is None:
+                    param.grad = torch.zeros_like(param)
+                elif param.requires_grad and param.grad.is_sparse:
+                    param.grad = param.grad.to_dense()
 
 
-def _advance_effective_lr(param_group: dict[str, Any], has_momentum_state: bool) -> float:
+def _advance_effective_lr(group: dict[str, Any], has_momentum_state: bool) -> float:
     """Return the next SGD step's effective learning rate, which includes the effect of momentum.
 
-    That rate is how far the step would move an imaginary parameter whose gradient is always 1.
-
-    Args:
-        param_group: The optimizer's parameter group. Its entry `unit_velocity`, the momentum buffer
-            of the imaginary parameter, is advanced by one step.
-        has_momentum_state: Whether the optimizer has momentum from an earlier step.
+    That rate is how far the step would move an imaginary parameter whose gradient is always 1. The
+    group's entry `unit_velocity`, the momentum buffer of that parameter, is advanced by one step.
     """
-    momentum = param_group["momentum"]
+    momentum = group["momentum"]
     velocity = 1.0
     if has_momentum_state and momentum:
-        velocity += momentum * param_group.get("unit_velocity", 0.0) - param_group["dampening"]
-    param_group["unit_velocity"] = velocity
-    return float(param_group["lr"]) * (
-        1 + momentum * velocity if param_group["nesterov"] else velocity
-    )
-
-
-def _compute_norm(grad: Tensor) -> Tensor:
-    """Return the L2 norm of a dense or sparse gradient, in at least float32."""
-    values = grad.coalesce().values() if grad.is_sparse else grad
-    return l2_norm(widen_to_float32(values).flatten())
+        velocity += momentum * group.get("unit_velocity", 0.0) - group["dampening"]
+    group["unit_velocity"] = velocity
+    return float(group["lr"]) * (1 + momentum * velocity if group["nesterov"] else velocity)
 
 
 class RoundSteps(NamedTuple):
@@ -395,15 +384,15 @@ class StepSchedule:
 
     def report(self) -> dict[str, float]:
         """Return the diagnostics on steps and learning rates, as entries for `Update.logs`."""
+        custom_lrs = self._list_custom_lrs()
         diagnostics = {
             STEPPED_OPTIMIZER: bool(self.stepped_lrs),
             READ_LR: bool(self.queried_lrs),
             SCHEDULED_STEPS: self.num_steps,
+            CHANGED_LR: bool(custom_lrs),
+            READ_LR_ONCE: self._has_read_lr_only_once(),
+            MISSING_EXAMPLES: self.drawer.missing_examples,
         }
-        custom_lrs = self._list_custom_lrs()
-        diagnostics[CHANGED_LR] = bool(custom_lrs)
-        diagnostics[READ_LR_ONCE] = self._has_read_lr_only_once()
-        diagnostics[MISSING_EXAMPLES] = self.drawer.missing_examples
         mean = (
             average_learning_rates(np.array(custom_lrs)) if custom_lrs else self.compute_mean_lr()
         )

@@ -23,10 +23,6 @@ from fedlocal.migrations.states import parse_method_state
 from fedlocal.utils.checks import MethodError
 from fedlocal.utils.tuple_names import find_tuple_class, format_tuple_name
 
-_ALLOWED_TYPES_HINT = (
-    "only dicts, lists and tuples of tensors, numbers, strings and None are allowed"
-)
-
 # The types that JSON stores as they are.
 PRIMITIVE_TYPES = (type(None), bool, int, float, str)
 MUTABLE_TYPES = dict | list | deque | set
@@ -40,7 +36,8 @@ _FACTORIES = {kind.__name__: kind for kind in (int, float, *_CLASSES.values())}
 # The named tuple classes seen so far; one defined inside a function cannot be found in its module.
 _NAMED_TUPLES = WeakValueDictionary[str, type]()
 
-# A boolean result. On a GPU it is a scalar tensor that the host has not read yet.
+# A boolean result. On a GPU it is a scalar tensor that the host has not read yet, so that many
+# comparisons need only one synchronization.
 Flag = bool | Tensor
 
 
@@ -109,7 +106,12 @@ class Packer:
         if isinstance(key, str) and are_equal(tensor, self.constants.get(key)):
             return ["constant", key]
         kind = "tensor" if self.device in (None, tensor.device) else "cpu"
-        return [kind, self._register_tensor(tensor)]
+        # Tied weights share one index.
+        memory = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+        if memory not in self._positions:
+            self._positions[memory] = len(self._tensors)
+            self._tensors.append(tensor.detach())
+        return [kind, self._positions[memory]]
 
     def _convert_value(self, value: Any, path: str) -> Any:
         """Convert a value recursively to its JSON structure; see `add`."""
@@ -152,19 +154,11 @@ class Packer:
             )
         return [key, self._convert_value(value, f"{path}[{key!r}]")]
 
-    def _register_tensor(self, tensor: Tensor) -> int:
-        """Add a tensor and return its index; tied weights share one index."""
-        key = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
-        if key not in self._positions:
-            self._positions[key] = len(self._tensors)
-            self._tensors.append(tensor.detach())
-        return self._positions[key]
-
     def describe_unsupported(self, value: Any) -> str:
         """Return the type of a value that cannot be packed, and the remedy."""
         if isinstance(value, Tensor):
             return "a sparse or nested tensor; convert it to dense tensors"
-        advice = _ALLOWED_TYPES_HINT
+        advice = "only dicts, lists and tuples of tensors, numbers, strings and None are allowed"
         if isinstance(value, np.ndarray):
             advice = "convert it with torch.from_numpy()"
         elif hasattr(value, "state_dict"):
@@ -203,31 +197,21 @@ def unpack(packed: Packed, constants: Mapping[str, Tensor], device: torch.device
     `constants` supplies the frozen tensors that the message refers to by name. Quantized weights
     among them are shared instead of copied.
     """
-    return rebuild_packed_value(
-        json.loads(packed.structure), create_reference_resolvers(packed, constants, device)
-    )
-
-
-def read_state_graph(stored: Packed) -> dict[str, Any]:
-    """Return the JSON graph of a client's or the server's stored state."""
-    return upgrade("method_state", parse_method_state(stored.structure), "a method's state")
+    resolvers = create_reference_resolvers(packed, constants, device)
+    return rebuild_packed_value(json.loads(packed.structure), resolvers)
 
 
 def unpack_read_only(packed: Packed, constants: Mapping[str, Tensor], device: torch.device) -> Any:
     """Rebuild a packed message on `device`, copying tensors only to move or make them contiguous.
 
-    The caller must neither modify nor keep the tensors. `constants` supplies the frozen tensors
-    that the message refers to by name.
+    The caller must neither modify nor keep the tensors.
     """
     tensors = tuple(one.to(device).contiguous() for one in packed.tensors)
     return unpack_view(packed._replace(tensors=tensors), constants)
 
 
 def unpack_view(packed: Packed, constants: Mapping[str, Tensor]) -> Any:
-    """Unpack a message without copying or moving its tensors; the result must not be modified.
-
-    `constants` supplies the frozen tensors that the message refers to by name.
-    """
+    """Unpack a message without copying or moving its tensors; the result must not be modified."""
     leaves = {"tensor": packed.tensors.__getitem__, "constant": constants.__getitem__}
     return rebuild_packed_value(json.loads(packed.structure), leaves)
 
@@ -255,7 +239,7 @@ def create_reference_resolvers(
 def rebuild_packed_value(structure: Any, resolvers: Mapping[str, Callable[[Any], Any]]) -> Any:
     """Rebuild nested dicts, lists and tuples from the parsed JSON structure of a packed value.
 
-    A reference such as ["tensor", 3] is replaced by `leaves["tensor"](3)`.
+    A reference such as ["tensor", 3] is replaced by `resolvers["tensor"](3)`.
     """
     if not isinstance(structure, list):
         return structure
@@ -273,23 +257,9 @@ def rebuild_packed_value(structure: Any, resolvers: Mapping[str, Callable[[Any],
     return container
 
 
-def is_dense(value: Any) -> TypeGuard[Tensor]:
-    """Return whether a value is a tensor that is neither sparse nor nested."""
-    return isinstance(value, Tensor) and value.layout == torch.strided and not value.is_nested
-
-
-def copy_tensor(tensor: Tensor, device: torch.device | None = None) -> Tensor:
-    """Return a copy of a tensor, contiguous if it is dense.
-
-    The rounding of matrix products depends on the memory layout, and Flower sends no strides.
-    """
-    layout = torch.contiguous_format if is_dense(tensor) else torch.preserve_format
-    return tensor.to(device, copy=True, memory_format=layout)
-
-
-def are_equal(value: Any, tensor: Tensor | None) -> bool:
-    """Return whether `value` is a tensor with the same device, dtype and elements as `tensor`."""
-    return bool(is_identical_tensor(value, tensor))
+def read_state_graph(stored: Packed) -> dict[str, Any]:
+    """Return the JSON graph of a client's or the server's stored state."""
+    return upgrade("method_state", parse_method_state(stored.structure), "a method's state")
 
 
 def describe_container_type(value: Any) -> list[Any] | None:
@@ -359,6 +329,20 @@ def _find_named_tuple(name: str, fields: tuple[str, ...]) -> Any:
     return namedtuple(class_name, fields, rename=True, module=module)
 
 
+def is_dense(value: Any) -> TypeGuard[Tensor]:
+    """Return whether a value is a tensor that is neither sparse nor nested."""
+    return isinstance(value, Tensor) and value.layout == torch.strided and not value.is_nested
+
+
+def copy_tensor(tensor: Tensor, device: torch.device | None = None) -> Tensor:
+    """Return a copy of a tensor, contiguous if it is dense.
+
+    The rounding of matrix products depends on the memory layout, and Flower sends no strides.
+    """
+    layout = torch.contiguous_format if is_dense(tensor) else torch.preserve_format
+    return tensor.to(device, copy=True, memory_format=layout)
+
+
 def convert_to_python_bools(flags: Iterable[Flag]) -> list[bool]:
     """Convert booleans and scalar bool tensors to Python bools, in one transfer to the host."""
     flags = [*flags]
@@ -368,38 +352,40 @@ def convert_to_python_bools(flags: Iterable[Flag]) -> list[bool]:
 
 
 def have_equal_elements(a: Tensor, b: Tensor) -> Flag:
-    """Return whether two dense tensors on the same device have equal shapes and elements.
-
-    On a GPU the result may be a scalar bool tensor, which avoids synchronizing with the host.
-    """
+    """Return whether two dense tensors on the same device have equal shapes and elements."""
     if a.is_cpu:
         return a.equal(b)
     return a.shape == b.shape and (a == b).all()
 
 
 def is_identical_tensor(value: Any, tensor: Tensor | None) -> Flag:
-    """Return whether `value` is a tensor with the same device, dtype and elements as `tensor`.
-
-    On a GPU the result may be a scalar bool tensor, which avoids synchronizing with the host.
-    """
+    """Return whether `value` is a tensor with the same device, dtype and elements as `tensor`."""
     if tensor is None or not isinstance(value, Tensor) or value.layout != tensor.layout:
         return False
     if value.layout != torch.strided:
         a = value.to_sparse_coo().coalesce()
         b = tensor.to_sparse_coo().coalesce()
-        return is_identical_tensor(a.indices(), b.indices()) & is_identical_tensor(
-            a.values(), b.values()
-        )
+        has_same_indices = is_identical_tensor(a.indices(), b.indices())
+        return has_same_indices & is_identical_tensor(a.values(), b.values())
     is_alike = (value.device, value.dtype) == (tensor.device, tensor.dtype)
     return is_alike and have_equal_elements(value, tensor)
 
 
-def compute_finite_flag(tensor: Tensor) -> Flag:
-    """Return whether all elements are finite; on a GPU as a tensor, without synchronizing."""
-    if not (tensor.is_floating_point() or tensor.is_complex()):
-        return True
-    tensor = tensor.float() if tensor.itemsize == 1 else tensor
-    # A finite sum settles the question in one pass, but a sum of finite values may overflow.
-    if tensor.is_cpu:
-        return isfinite(tensor.sum().item()) or bool(tensor.isfinite().all())
-    return tensor.isfinite().all()
+def are_equal(value: Any, tensor: Tensor | None) -> bool:
+    """Return the result of `is_identical_tensor` as a Python bool."""
+    return bool(is_identical_tensor(value, tensor))
+
+
+def are_all_finite(tensors: Iterable[Tensor]) -> bool:
+    """Return whether all elements of the tensors are finite, with one transfer from a GPU."""
+    flags = list[Flag]()
+    for tensor in tensors:
+        if not (tensor.is_floating_point() or tensor.is_complex()):
+            continue
+        tensor = tensor.float() if tensor.itemsize == 1 else tensor
+        if tensor.is_cpu:
+            # A finite sum settles the question in one pass, but finite values may overflow it.
+            flags.append(isfinite(tensor.sum().item()) or bool(tensor.isfinite().all()))
+        else:
+            flags.append(tensor.isfinite().all())
+    return all(convert_to_python_bools(flags))

@@ -1,4 +1,4 @@
-"""The client and the server as the hooks of a `fedlocal.Method` see them."""
+"""The client and the server as the hooks of a `fedlocal.Method` see them, and their logs."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

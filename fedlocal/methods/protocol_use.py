@@ -98,12 +98,10 @@ class UnusedSettingsWatch:
                 log.warning("%s: client.optimizer() never took a step, so %s", self._name, fault)
         self.has_changed_lr |= CHANGED_LR in diagnostics
         _warn_of_shadowed_settings(self._sim, diagnostics)
-        self._warn_of_bypasses(
-            diagnostics - {CUSTOM_LR} if self._sim.hooks.has_read_lr else diagnostics
-        )
 
-    def _warn_of_bypasses(self, diagnostics: set[str]) -> None:
-        """Warn once each if `train` miscounts steps or bypasses the run's data, sampler or lr."""
+        # Warn once each if `train` miscounts steps or bypasses the run's data, sampler or lr.
+        if self._sim.hooks.has_read_lr:
+            diagnostics = diagnostics - {CUSTOM_LR}
         unreported = diagnostics - self._seen_diagnostics
         self._seen_diagnostics |= diagnostics
         if bypasses := [text for name, text in _BYPASS_WARNINGS.items() if name in unreported]:
@@ -125,11 +123,8 @@ def _list_unused_settings(sim: MethodSimulation, diagnostics: Collection[str]) -
     protocol = sim.protocol
     faults = list[str]()
     unused = [] if STEPPED_OPTIMIZER in diagnostics else [*protocol.list_step_settings()]
-    if (
-        protocol.rate is not None
-        and STEPPED_OPTIMIZER not in diagnostics
-        and READ_LR not in diagnostics
-    ):
+    has_used_lr = STEPPED_OPTIMIZER in diagnostics or READ_LR in diagnostics
+    if protocol.rate is not None and not has_used_lr:
         unused.append(f"rate={protocol.rate}")
     if unused:
         alternative = ", or read client.lr" if unused[0].startswith("rate=") else ""
@@ -165,10 +160,8 @@ def _warn_of_shadowed_settings(sim: MethodSimulation, diagnostics: Collection[st
                 f"{name} is a setting of this class, so the local steps of client.optimizer() and"
                 f" of the default train do not get its value; if they should, {remedy}",
             )
-    if AVERAGED_REPLIES in diagnostics and protocol.taken.get("weights") in (
-        "uniform",
-        "batch_size",
-    ):
+    weights = protocol.taken.get("weights")
+    if AVERAGED_REPLIES in diagnostics and weights in ("uniform", "batch_size"):
         sim.hooks.warn_once(
             "weights",
             "weights is a setting of this class, so the default aggregate does not get its value,"
@@ -198,9 +191,10 @@ class TrainHookMisuseWatch:
             if find_active_lr_schedule() is schedule:
                 self._optimizer_steps += 1
                 # The method's constructor may have copied the rate.
-                self._has_used_lr = self._has_used_lr or _has_initial_lr(
-                    optimizer, schedule.method_lr
-                )
+                lr = schedule.method_lr
+                if not self._has_used_lr and isinstance(lr, Real):
+                    rates = (one.get("initial_lr", one.get("lr")) for one in optimizer.param_groups)
+                    self._has_used_lr = any(isinstance(one, Real) and one == lr for one in rates)
 
         self._optimizer_steps = 0
         with register_optimizer_step_pre_hook(note_step):
@@ -259,9 +253,3 @@ class TrainHookMisuseWatch:
             elif not any(parameter.equal(one.to(parameter)) for one in earlier):
                 return True
         return False if is_known else None
-
-
-def _has_initial_lr(optimizer: Optimizer, lr: Any) -> bool:
-    """Return whether any parameter group's initial learning rate equals `lr`."""
-    group_lrs = (group.get("initial_lr", group.get("lr")) for group in optimizer.param_groups)
-    return isinstance(lr, Real) and any(isinstance(one, Real) and one == lr for one in group_lrs)

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from fedlocal.methods.hooks import ContextSnapshot, HookCall
-from fedlocal.methods.messages import Outbox, UpdateLink, count_message_bytes, is_finite
+from fedlocal.methods.messages import Outbox, count_message_bytes, is_finite
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.model_watch import GlobalModelWatch
 from fedlocal.methods.packing import (
@@ -85,7 +85,11 @@ class ServerRunner:
         server = self._create_server_view(0, [])
         with sim.hooks.locate_errors(call):
             sim.hooks.run(call, server)
-            self.model = _validate_and_place_model(server.model, sim)
+            model: Any = server.model
+            if not isinstance(model, nn.Module) and not (model is None and sim.keeps_models):
+                kind = type(model).__name__
+                raise MethodError(f"server.model must be a torch.nn.Module, got {kind}")
+            self.model = None if model is None else model.to(sim.device)
             if sim.link is not None and self.model is not None:
                 sim.link.check_model(self.model)
             is_replaced = self.model is not initial_model
@@ -159,9 +163,8 @@ class ServerRunner:
         """Run the `aggregate` hook on the (client id, reply) pairs, then consume unread ones."""
         sim = self._sim
         call = HookCall("aggregate", number)
-        replies = Replies(
-            pairs, len(ids), sim.device, partial(sim.hooks.check_method_unchanged, call)
-        )
+        check = partial(sim.hooks.check_method_unchanged, call)
+        replies = Replies(pairs, len(ids), sim.device, check)
         with sim.hooks.locate_errors(call):
             result = sim.hooks.run(call, self._create_server_view(number, ids), replies)
             if result is not None:
@@ -231,57 +234,17 @@ class Replies:
 
     def _read_next_isolated(self) -> tuple[int, Any] | None:
         """Return the next pair or None, outside the contexts of `aggregate`; record any error."""
+
+        def read_next() -> tuple[int, Any] | None:
+            # A change that `aggregate` has made must not be blamed on `train`.
+            self._check()
+            return next(self._pairs, None)
+
         try:
-            return self._outer.run(self._read_next_reply)
+            return self._outer.run(read_next)
         except BaseException as error:
             self._error = error
             raise
-
-    def _read_next_reply(self) -> tuple[int, Any] | None:
-        """Check that the method is unmodified, and return the next pair; None after the last."""
-        # A change that `aggregate` has made must not be blamed on `train`.
-        self._check()
-        return next(self._pairs, None)
-
-
-def _validate_and_place_model(model: Any, sim: MethodSimulation) -> nn.Module | None:
-    """Validate `server.model` after `setup_server`, and return it on the run's device."""
-    if isinstance(model, nn.Module):
-        return model.to(sim.device)
-    if model is None and sim.keeps_models:
-        return None
-    raise MethodError(f"server.model must be a torch.nn.Module, got {type(model).__name__}")
-
-
-class ObjectiveColumnResolver:
-    """Resolves the name clash when a user's method logs a metric called `train_objective`.
-
-    That column normally holds the evaluated training loss plus the L2 penalty. Once a hook logs the
-    name, the logged values take its place.
-    """
-
-    def __init__(self) -> None:
-        self._is_logged = False
-        self._is_measured = False
-
-    def observe_logs(self, logged: Columns, round_number: int) -> None:
-        """Record whether the hooks logged `train_objective`; warn if earlier rounds measured it."""
-        if self._is_logged or TRAIN_OBJECTIVE not in logged:
-            return
-        self._is_logged = True
-        if self._is_measured:
-            log.warning(
-                "the column train_objective holds the method's logged values from round %d on, and"
-                " train_loss plus the L2 term in earlier rounds; log another name",
-                round_number,
-            )
-
-    def filter_scores(self, measured: Columns) -> Columns:
-        """Return the columns of an evaluation, without the objective if the hooks log it."""
-        if self._is_logged:
-            return {name: value for name, value in measured.items() if name != TRAIN_OBJECTIVE}
-        self._is_measured |= measured.get(TRAIN_OBJECTIVE) is not None
-        return measured
 
 
 @dataclass
@@ -327,11 +290,8 @@ class Inbox:
         sim = self.sim
         link = sim.link
         # The default hook has read a reply before the next client overwrites its tensors.
-        unpack_reply = (
-            unpack
-            if overrides_hook(sim.method, "aggregate") or sim.guard.mode == "skip"
-            else unpack_read_only
-        )
+        needs_copy = overrides_hook(sim.method, "aggregate") or sim.guard.mode == "skip"
+        unpack_reply = unpack if needs_copy else unpack_read_only
         for client, reply, steps, logs, stored in self._apply_attack(ids, updates):
             self.steps[client] = steps
             self.nbytes[client] = count_message_bytes(reply, sim.like.dtype)
@@ -342,9 +302,8 @@ class Inbox:
                 sent = unpack_view(reply, sim.constants)
                 update = link.decode(sent, client, self.round_index)
                 # `sent[1]` is the reply without its trained parameters.
-                reply = pack(
-                    link.apply_update(sent[1], self.broadcast, update), "the reply", sim.constants
-                )
+                reply = link.apply_update(sent[1], self.broadcast, update)
+                reply = pack(reply, "the reply", sim.constants)
             if sim.guard.mode != "off" and not _is_reply_finite(sim, reply, logs):
                 self.non_finite_clients.append(client)
                 if sim.guard.mode == "skip":
@@ -383,12 +342,11 @@ class Inbox:
         # Show the attack every client's update as a flat vector.
         received = [*map(_copy_reply, updates)]
         replies = [unpack_view(one.reply, sim.constants) for one in received]
-        vectors = torch.stack(
-            [
-                self._read_update_vector(link, client, reply)
-                for client, reply in zip(ids, replies, strict=True)
-            ]
-        )
+        if link.is_compressed:
+            pairs = zip(ids, replies, strict=True)
+            vectors = torch.stack([link.decode(one, client, round_index) for client, one in pairs])
+        else:
+            vectors = torch.stack([link.compute_update(one, self.broadcast) for one in replies])
         weights = sim.weights[cohort]
         byzantine_mask = torch.from_numpy(is_byzantine).to(vectors.device)
         overheard = Overheard(
@@ -412,22 +370,12 @@ class Inbox:
                 compressor_state = link.uplink.init(link.start)
                 other_entries = replies[row][1]
                 reply, _ = link.encode(
-                    other_entries,
-                    vector,
-                    compressor_state,
-                    client=ids[row],
-                    round_index=round_index,
+                    other_entries, vector, compressor_state, ids[row], round_index
                 )
             else:
                 reply = link.apply_update(replies[row], self.broadcast, vector)
             received[row] = received[row]._replace(reply=pack(reply, "the reply", sim.constants))
         return received
-
-    def _read_update_vector(self, link: UpdateLink, client: int, reply: Any) -> torch.Tensor:
-        """Return the change [P] of the trained parameters in a reply, which may be compressed."""
-        if link.is_compressed:
-            return link.decode(reply, client, self.round_index)
-        return link.compute_update(reply, self.broadcast)
 
 
 def _copy_reply(update: Update) -> Update:
@@ -450,3 +398,34 @@ def _is_reply_finite(sim: MethodSimulation, reply: Packed, logs: dict[str, float
     checked = reply._replace(tensors=(torch.as_tensor(squared_norm), *others))
     # If a client does not send its model, only its logged loss can reveal divergence.
     return is_finite(checked) and not isnan(logs.get(LOCAL_LOSS, 0.0))
+
+
+class ObjectiveColumnResolver:
+    """Resolves the name clash when a user's method logs a metric called `train_objective`.
+
+    That column normally holds the evaluated training loss plus the L2 penalty. Once a hook logs the
+    name, the logged values take its place.
+    """
+
+    def __init__(self) -> None:
+        self._is_logged = False
+        self._is_measured = False
+
+    def observe_logs(self, logged: Columns, round_number: int) -> None:
+        """Record whether the hooks logged `train_objective`; warn if earlier rounds measured it."""
+        if self._is_logged or TRAIN_OBJECTIVE not in logged:
+            return
+        self._is_logged = True
+        if self._is_measured:
+            log.warning(
+                "the column train_objective holds the method's logged values from round %d on, and"
+                " train_loss plus the L2 term in earlier rounds; log another name",
+                round_number,
+            )
+
+    def filter_scores(self, measured: Columns) -> Columns:
+        """Return the columns of an evaluation, without the objective if the hooks log it."""
+        if self._is_logged:
+            return {name: value for name, value in measured.items() if name != TRAIN_OBJECTIVE}
+        self._is_measured |= measured.get(TRAIN_OBJECTIVE) is not None
+        return measured

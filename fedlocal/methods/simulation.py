@@ -257,7 +257,7 @@ class MethodSimulation:
     def num_trained_parameters(self) -> int:
         """The number of trained parameters of the initial model, or of the first client's."""
         model = self.create_model(0) if self.model is None else self.model
-        return count_trainable_parameters(model)
+        return sum(one.numel() for one in model.parameters() if one.requires_grad)
 
     @cached_property
     def timer(self) -> Clock:
@@ -271,11 +271,6 @@ class MethodSimulation:
 AnySimulation = Simulation | MethodSimulation
 
 
-def count_trainable_parameters(model: nn.Module) -> int:
-    """Return the number of a model's parameters that are not frozen."""
-    return sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
-
-
 def get_device(sim: AnySimulation) -> torch.device:
     """Return the device of a run."""
     return sim.device if isinstance(sim, MethodSimulation) else sim.start.device
@@ -287,11 +282,7 @@ def get_scoring_settings(sim: AnySimulation) -> Decision:
 
 
 def replace_scoring_settings(sim: AnySimulation, decision: Decision) -> AnySimulation:
-    """Return a copy of a simulation that scores model outputs as `decision` specifies.
-
-    A `Decision` holds the kind of task, such as classification, the class axis and the ignored
-    target.
-    """
+    """Return a copy of a simulation that scores model outputs as `decision` specifies."""
     if isinstance(sim, MethodSimulation):
         return replace(sim, decision=decision)
     return replace(sim, objective=replace(sim.objective, decision=decision))

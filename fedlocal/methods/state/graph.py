@@ -1,7 +1,7 @@
 """Serialize a state as a JSON graph plus tensors, and read it back into the objects from setup.
 
 None, numbers and strings stand for themselves, and [n] refers to node n. A node is a dict with a
-"kind", and with the "path" of the object if a setup hook has built it. `state_reader.py` reads it.
+"kind", and with the "path" of the object if a setup hook has built it.
 """
 
 import random
@@ -98,8 +98,11 @@ class StateWriter:
             return [len(self.nodes) - 1]
         if type(value) in PRIMITIVE_TYPES:
             return value
-        if is_entry and isinstance(value, Tensor) and self._is_external_tensor(value):
-            value = value.detach()
+        # A tensor of a model or of a shared object does not belong to the state.
+        is_opaque = id(value) in self._setup_objects.opaque_ids
+        if is_entry and isinstance(value, Tensor) and is_opaque:
+            if id(value) not in map(id, self._packer.objects):
+                value = value.detach()
         if id(value) not in self._seen:
             index = len(self.nodes)
             node = Node()
@@ -157,12 +160,6 @@ class StateWriter:
                 self.nodes[reference[0]]["stride"] = base.stride()
         return copied
 
-    def _is_external_tensor(self, tensor: Tensor) -> bool:
-        """Return whether a tensor belongs to a model or a shared object, and not to the state."""
-        return id(tensor) in self._setup_objects.opaque_ids and id(tensor) not in map(
-            id, self._packer.objects
-        )
-
     def _describe_tensor(self, tensor: Tensor, path: str, is_entry: bool, key: Any) -> Node:
         """Return the node of a dense tensor, with its gradient and memory layout; see `add`."""
         node = Node(kind="tensor", data=self._packer.add_tensor(tensor, key))
@@ -182,11 +179,8 @@ class StateWriter:
         """Return the node of any value except a dense tensor, or record the value as unstored."""
         is_known = id(value) in self._setup_objects.paths
         form = describe_container_type(value)
-        if (
-            not form
-            and type(value) is defaultdict
-            and id(value.default_factory) in self._setup_objects.paths
-        ):
+        has_custom_factory = not form and type(value) is defaultdict
+        if has_custom_factory and id(value.default_factory) in self._setup_objects.paths:
             factory = self.add(value.default_factory, path)
             items = self._describe_items(value, path, is_entry)
             return items | Node(form=["defaultdict"], factory=factory)
@@ -252,6 +246,16 @@ def read_rng_state(value: Any) -> Any:
     return value.getstate() if type(value) is random.Random else None
 
 
+def _set_rng_state(generator: Any, state: Any) -> None:
+    """Restore the state of a Python, NumPy or torch random number generator."""
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif isinstance(generator, random.Random):
+        generator.setstate(state)
+    else:
+        generator.set_state(state.cpu() if isinstance(state, Tensor) else state)
+
+
 def _get_memory_key(tensor: Tensor) -> tuple[Any, ...]:
     """Return (address, dtype, shape, strides), which identify a view of memory."""
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
@@ -312,11 +316,8 @@ class StateReader:
     def _build_value(self, index: int, node: Node) -> Any:
         """Return the value of a node, restored in place if a setup hook created the object."""
         setup_object = self.setup_objects.by_path.get(node.get("path", ""))
-        target = (
-            None
-            if self.returns_copies or id(setup_object) in self.setup_objects.opaque_ids
-            else setup_object
-        )
+        is_untouched = self.returns_copies or id(setup_object) in self.setup_objects.opaque_ids
+        target = None if is_untouched else setup_object
         match node["kind"]:
             case "tensor":
                 return self._build_tensor(node, target)
@@ -404,12 +405,10 @@ class StateReader:
         if node["kind"] == "generator":
             _set_rng_state(target, self.read(node["state"]))
         if node["kind"] == "object":
+            setup_names = self.setup_objects.attribute_names.get(node["path"], ())
             for key in (read_attributes_to_save(target) or {}).keys() - node["attributes"].keys():
                 # A private attribute may be one that another version of torch has added.
-                if not (
-                    key.startswith("_")
-                    and key in self.setup_objects.attribute_names.get(node["path"], ())
-                ):
+                if not (key.startswith("_") and key in setup_names):
                     object.__delattr__(target, key)
         for reference in node.get("inner", ()):
             with suppress(MissingObjectError):
@@ -432,13 +431,3 @@ class StateReader:
         node = self.nodes[reference[0]] if isinstance(reference, list) else {}
         is_data = not (callable(value) or isinstance(value, Tensor))
         return is_data and node.get("kind") == "reference" and node["path"] == path
-
-
-def _set_rng_state(generator: Any, state: Any) -> None:
-    """Restore the state of a Python, NumPy or torch random number generator."""
-    if isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = state
-    elif isinstance(generator, random.Random):
-        generator.setstate(state)
-    else:
-        generator.set_state(state.cpu() if isinstance(state, Tensor) else state)

@@ -29,7 +29,7 @@ from fedlocal.utils.torch_private import get_gradient_hooks, get_parameter_and_b
 Values = dict[str, Any]
 
 # The private attributes of every module: its parameters, buffers, layers and hooks.
-TORCH_INTERNAL_ATTRIBUTES = {key for key in vars(nn.Module()) if key.startswith("_")}
+_TORCH_INTERNAL_ATTRIBUTES = {key for key in vars(nn.Module()) if key.startswith("_")}
 # Names of the methods and hook tables that run when a module is saved, loaded or put in train mode.
 _STATE_MEMBER_PATTERN = re.compile("state_dict|extra_state|^train$")
 
@@ -46,8 +46,8 @@ class ModuleStateRestorer:
         base_parts = () if base is None else base._snapshots.values()
         unchanged = {id(part.owner): part for part in base_parts if not part.has_changed()}
         named = (*module.named_modules(), *module.named_parameters())
-        self._snapshots: dict[str, StructureSnapshot] = {
-            name: unchanged.get(id(one)) or StructureSnapshot(one) for name, one in named
+        self._snapshots: dict[str, _StructureSnapshot] = {
+            name: unchanged.get(id(one)) or _StructureSnapshot(one) for name, one in named
         }
         self._module = module
         self._outline = summarize_module_structure(module)
@@ -66,23 +66,15 @@ class ModuleStateRestorer:
         """
         self._check_shapes(_collect_parameter_shapes(self._module), path)
         self._quantized_base.check(path)
-        attributes = {
-            name: {
-                k: v for k, v in part.find_changes().items() if _can_store_attribute(v, part.owner)
-            }
-            for name, part in self._snapshots.items()
-        }
+        attributes = {name: part.find_storable_changes() for name, part in self._snapshots.items()}
         parameters = dict(_list_unquantized_parameters(self._module))
         buffers = [name for name, _ in self._module.named_buffers()]
         new_buffers = {*buffers} - self._memory.keys()
+        not_persistent = new_buffers - self._module.state_dict().keys() if new_buffers else ()
         return {
-            "tensors": {
-                name: tensor.detach() for name, tensor in _list_writable_tensors(self._module)
-            },
+            "tensors": {name: one.detach() for name, one in _list_writable_tensors(self._module)},
             "buffers": buffers,
-            "not persistent": sorted(new_buffers - self._module.state_dict().keys())
-            if new_buffers
-            else [],
+            "not persistent": sorted(not_persistent),
             "trained": {name: one.requires_grad for name, one in parameters.items()},
             "attributes": {name: changes for name, changes in attributes.items() if changes},
         }
@@ -181,206 +173,6 @@ class ModuleStateRestorer:
             )
 
 
-def list_layers_kept_in_eval_mode(module: nn.Module | None) -> list[nn.Module]:
-    """Return the layers that are in eval mode although the whole module is in train mode."""
-    layers = module.modules() if module is not None and module.training else ()
-    return [layer for layer in layers if not layer.training]
-
-
-def enter_train_mode(module: nn.Module, eval_layers: list[nn.Module]) -> None:
-    """Put a module in train mode, except these layers."""
-    module.train()
-    for layer in eval_layers:
-        layer.training = False
-
-
-def _can_store_attribute(value: Any, owner: Any) -> bool:
-    """Return whether `value` is saved as a plain attribute of `owner`, a layer or parameter.
-
-    It must be serializable data. A layer's tensor attributes do not count, because they are saved
-    with its parameters and buffers.
-    """
-    # `list_tensors` yields the tensors of layers.
-    return _is_serializable_data(value) and (
-        isinstance(owner, Tensor) or not isinstance(value, Tensor)
-    )
-
-
-def _is_serializable_data(value: Any) -> bool:
-    """Return whether a value is serializable data that does not directly contain a parameter."""
-    if isinstance(value, np.ndarray):
-        return value.dtype.kind in "biufc"
-    parts = value.values() if isinstance(value, dict) else value
-    # A copy of a list of parameters, such as an LSTM has, would not be trained.
-    if isinstance(value, dict | list | tuple) and any(isinstance(p, nn.Parameter) for p in parts):
-        return False
-    return can_pack([*value] if isinstance(value, set) else value)
-
-
-def _collect_parameter_shapes(module: nn.Module) -> dict[str, torch.Size]:
-    """Return the shape of each unquantized parameter by name."""
-    return {name: parameter.shape for name, parameter in _list_unquantized_parameters(module)}
-
-
-def _list_unquantized_parameters(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
-    return ((name, one) for name, one in module.named_parameters() if not is_quantized(one))
-
-
-def list_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """Yield (name, tensor) for all parameters, dense buffers and dense tensor attributes."""
-    yield from _list_writable_tensors(module)
-    yield from ((name, one) for name, one in module.named_parameters() if is_quantized(one))
-    for path, state in find_8_bit_states(module).items():
-        if state.CB is not None:
-            yield f"{path}.CB", state.CB
-
-
-def _list_writable_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """Yield (name, tensor) for unquantized parameters, and dense buffers and tensor attributes."""
-    yield from _list_unquantized_parameters(module)
-    attributes = (
-        (f"{name}.{key}".lstrip("."), value)
-        for name, layer in module.named_modules()
-        for key, value in vars(layer).items()
-        if isinstance(value, Tensor)
-    )
-    for name, tensor in (*module.named_buffers(), *attributes):
-        if tensor.layout == torch.strided:
-            yield name, tensor
-
-
-class StructureSnapshot:
-    """A snapshot of one layer or parameter: its class, attributes, hooks and container items.
-
-    Attributes:
-        owner: The layer or parameter.
-        attributes: A shallow copy of its `__dict__` at the time of the snapshot.
-    """
-
-    def __init__(self, owner: nn.Module | Tensor) -> None:
-        self.owner = owner
-        self.attributes = dict(vars(owner))
-        # A parametrization gives its layer another class.
-        self._class = type(owner)
-        self._containers = [
-            one for one in self.attributes.values() if isinstance(one, MUTABLE_TYPES)
-        ]
-        self._items = {id(one): list_items(one) for one in self._list_containers() if one}
-
-    def restore(self) -> None:
-        """Reset the owner's class, attributes, hooks and container items to the snapshot."""
-        if type(self.owner) is not self._class:
-            self.owner.__class__ = self._class  # type: ignore[assignment]
-        vars(self.owner).clear()
-        vars(self.owner).update(self.attributes)
-        for container in self._list_containers():
-            if (container or id(container) in self._items) and self._has_changed_items(container):
-                replace_container_items(container, self._items.get(id(container), []))
-
-    def has_changed(self) -> bool:
-        """Return whether the layer or parameter differs from the snapshot."""
-        return (
-            type(self.owner) is not self._class
-            or vars(self.owner).keys() != self.attributes.keys()
-            or bool(self.find_changes())
-            or any(map(self._has_changed_items, self._list_containers()))
-        )
-
-    def find_changes(self) -> dict[str, Any]:
-        """Return the attributes assigned or mutated since the snapshot, except torch internals."""
-        return {
-            key: value
-            for key, value in vars(self.owner).items()
-            if key not in TORCH_INTERNAL_ATTRIBUTES
-            and (
-                value is not self.attributes.get(key, self)
-                or (isinstance(value, MUTABLE_TYPES) and self._has_changed_items(value))
-            )
-        }
-
-    def _list_containers(self) -> list[Any]:
-        """Return the mutable containers among the attributes, and a parameter's hook dicts."""
-        if isinstance(self.owner, Tensor):
-            hooks = (one for one in get_gradient_hooks(self.owner) if one is not None)
-            return [*self._containers, *hooks]
-        return self._containers
-
-    def _has_changed_items(self, container: Any) -> bool:
-        """Return whether a container's items have changed since the snapshot."""
-        before = self._items.get(id(container), ())
-        if not before or len(before) != len(container):
-            return len(before) != len(container)
-        pairs = zip(before, list_items(container), strict=True)
-        if isinstance(container, dict):
-            return any(_is_different(a[0], b[0]) or _is_different(a[1], b[1]) for a, b in pairs)
-        return any(_is_different(a, b) for a, b in pairs)
-
-
-def _is_different(a: Any, b: Any) -> bool:
-    """Return whether two values differ: numbers and strings by value, all else by identity."""
-    return a is not b and not (type(a) is type(b) and type(a) in PRIMITIVE_TYPES and a == b)
-
-
-def is_torch_hook_dict(attribute_name: str, value: Any) -> bool:
-    """Return whether `attribute_name` is one of torch's hook dicts, such as `_forward_hooks`.
-
-    The keys of such a dict differ between processes.
-    """
-    return isinstance(value, dict) and attribute_name.startswith("_") and "_hooks" in attribute_name
-
-
-def list_torch_hooks(owner: Any) -> list[Any]:
-    """Return the hooks of a layer, an optimizer or a tensor."""
-    tables = [value for key, value in vars(owner).items() if is_torch_hook_dict(key, value)]
-    if isinstance(owner, Tensor):
-        tables += get_gradient_hooks(owner)
-    return [hook for table in tables if table for hook in table.values()]
-
-
-def has_default_state_handling(module: nn.Module) -> bool:
-    """Return whether `state_dict`, `load_state_dict` and `train` run only the code of torch.nn."""
-    layers = [*module.modules()]
-    classes = {kind for layer in layers for kind in type(layer).__mro__}
-    custom = [kind for kind in classes if not kind.__module__.startswith("torch.nn.modules.")]
-    entries = (entry for owner in (*layers, *custom) for entry in vars(owner).items())
-    return all(
-        is_torch_hook_dict(key, value) and not value
-        for key, value in entries
-        if _STATE_MEMBER_PATTERN.search(key)
-    )
-
-
-def summarize_module_structure(module: nn.Module) -> dict[str, Any]:
-    """Return a module's layer classes, parameter dtypes and numbers of hooks.
-
-    Saved states do not include these, so two summaries are compared to detect a change that would
-    be lost. The keys are phrases for warnings, such as "the class of layer fc".
-    """
-    outline: dict[str, Any] = {}
-    for name, part in (*module.named_modules(), *module.named_parameters()):
-        if isinstance(part, Tensor):
-            outline[f"the dtype of {name}"] = part.dtype
-        else:
-            name = f"layer {name}" if name else "the outermost layer"
-            outline[f"the class of {name}"] = type(part).__name__
-        outline[f"the hooks of {name}"] = len(list_torch_hooks(part))
-    return outline
-
-
-def iter_attribute_locations(module: nn.Module) -> Iterator[tuple[str, dict[str, Any], str]]:
-    """Yield the location of each parameter, buffer and custom attribute in a module's layers.
-
-    A location is (dotted name, dict, key), where `dict[key]` holds the value.
-    """
-    for name, part in (*module.named_modules(), *module.named_parameters()):
-        tensor_tables = get_parameter_and_buffer_dicts(part) if isinstance(part, nn.Module) else ()
-        for table in (vars(part), *tensor_tables):
-            keys = (
-                key for key in table if key not in TORCH_INTERNAL_ATTRIBUTES and key != "training"
-            )
-            yield from ((f"{name}.{key}".lstrip("."), table, key) for key in keys)
-
-
 class WorkingModel:
     """The module that clients train in turn, with a snapshot to reset it to before each client.
 
@@ -447,3 +239,203 @@ class WorkingModel:
             for name, table, key in iter_attribute_locations(self.module)
             if table[key] is not self._entries.get(name, self) and id(table[key]) not in tensors
         }
+
+
+class _StructureSnapshot:
+    """A snapshot of one layer or parameter: its class, attributes, hooks and container items.
+
+    Attributes:
+        owner: The layer or parameter.
+        attributes: A shallow copy of its `__dict__` at the time of the snapshot.
+    """
+
+    def __init__(self, owner: nn.Module | Tensor) -> None:
+        self.owner = owner
+        self.attributes = dict(vars(owner))
+        # A parametrization gives its layer another class.
+        self._class = type(owner)
+        self._containers = [
+            one for one in self.attributes.values() if isinstance(one, MUTABLE_TYPES)
+        ]
+        self._items = {id(one): list_items(one) for one in self._list_containers() if one}
+
+    def restore(self) -> None:
+        """Reset the owner's class, attributes, hooks and container items to the snapshot."""
+        if type(self.owner) is not self._class:
+            self.owner.__class__ = self._class  # type: ignore[assignment]
+        vars(self.owner).clear()
+        vars(self.owner).update(self.attributes)
+        for container in self._list_containers():
+            if (container or id(container) in self._items) and self._has_changed_items(container):
+                replace_container_items(container, self._items.get(id(container), []))
+
+    def has_changed(self) -> bool:
+        """Return whether the layer or parameter differs from the snapshot."""
+        return (
+            type(self.owner) is not self._class
+            or vars(self.owner).keys() != self.attributes.keys()
+            or bool(self.find_changes())
+            or any(map(self._has_changed_items, self._list_containers()))
+        )
+
+    def find_changes(self) -> dict[str, Any]:
+        """Return the attributes assigned or mutated since the snapshot, except torch internals."""
+        return {
+            key: value
+            for key, value in vars(self.owner).items()
+            if key not in _TORCH_INTERNAL_ATTRIBUTES
+            and (
+                value is not self.attributes.get(key, self)
+                or (isinstance(value, MUTABLE_TYPES) and self._has_changed_items(value))
+            )
+        }
+
+    def find_storable_changes(self) -> dict[str, Any]:
+        """Return the changes that are serializable data, except a layer's tensors.
+
+        `list_tensors` yields those tensors with the parameters and buffers.
+        """
+        is_parameter = isinstance(self.owner, Tensor)
+        return {
+            key: value
+            for key, value in self.find_changes().items()
+            if _is_serializable_data(value) and (is_parameter or not isinstance(value, Tensor))
+        }
+
+    def _list_containers(self) -> list[Any]:
+        """Return the mutable containers among the attributes, and a parameter's hook dicts."""
+        if isinstance(self.owner, Tensor):
+            hooks = (one for one in get_gradient_hooks(self.owner) if one is not None)
+            return [*self._containers, *hooks]
+        return self._containers
+
+    def _has_changed_items(self, container: Any) -> bool:
+        """Return whether a container's items have changed since the snapshot."""
+        before = self._items.get(id(container), ())
+        if not before or len(before) != len(container):
+            return len(before) != len(container)
+        pairs = zip(before, list_items(container), strict=True)
+        if isinstance(container, dict):
+            return any(_is_different(a[0], b[0]) or _is_different(a[1], b[1]) for a, b in pairs)
+        return any(_is_different(a, b) for a, b in pairs)
+
+
+def _is_different(a: Any, b: Any) -> bool:
+    """Return whether two values differ: numbers and strings by value, all else by identity."""
+    return a is not b and not (type(a) is type(b) and type(a) in PRIMITIVE_TYPES and a == b)
+
+
+def list_layers_kept_in_eval_mode(module: nn.Module | None) -> list[nn.Module]:
+    """Return the layers that are in eval mode although the whole module is in train mode."""
+    layers = module.modules() if module is not None and module.training else ()
+    return [layer for layer in layers if not layer.training]
+
+
+def enter_train_mode(module: nn.Module, eval_layers: list[nn.Module]) -> None:
+    """Put a module in train mode, except these layers."""
+    module.train()
+    for layer in eval_layers:
+        layer.training = False
+
+
+def _is_serializable_data(value: Any) -> bool:
+    """Return whether a value is serializable data that does not directly contain a parameter."""
+    if isinstance(value, np.ndarray):
+        return value.dtype.kind in "biufc"
+    parts = value.values() if isinstance(value, dict) else value
+    # A copy of a list of parameters, such as an LSTM has, would not be trained.
+    if isinstance(value, dict | list | tuple) and any(isinstance(p, nn.Parameter) for p in parts):
+        return False
+    return can_pack([*value] if isinstance(value, set) else value)
+
+
+def _collect_parameter_shapes(module: nn.Module) -> dict[str, torch.Size]:
+    """Return the shape of each unquantized parameter by name."""
+    return {name: parameter.shape for name, parameter in _list_unquantized_parameters(module)}
+
+
+def _list_unquantized_parameters(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
+    return ((name, one) for name, one in module.named_parameters() if not is_quantized(one))
+
+
+def list_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    """Yield (name, tensor) for all parameters, dense buffers and dense tensor attributes."""
+    yield from _list_writable_tensors(module)
+    yield from ((name, one) for name, one in module.named_parameters() if is_quantized(one))
+    for path, state in find_8_bit_states(module).items():
+        if state.CB is not None:
+            yield f"{path}.CB", state.CB
+
+
+def _list_writable_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    """Yield (name, tensor) for unquantized parameters, and dense buffers and tensor attributes."""
+    yield from _list_unquantized_parameters(module)
+    attributes = (
+        (f"{name}.{key}".lstrip("."), value)
+        for name, layer in module.named_modules()
+        for key, value in vars(layer).items()
+        if isinstance(value, Tensor)
+    )
+    for name, tensor in (*module.named_buffers(), *attributes):
+        if tensor.layout == torch.strided:
+            yield name, tensor
+
+
+def is_torch_hook_dict(attribute_name: str, value: Any) -> bool:
+    """Return whether `attribute_name` is one of torch's hook dicts, such as `_forward_hooks`.
+
+    The keys of such a dict differ between processes.
+    """
+    return isinstance(value, dict) and attribute_name.startswith("_") and "_hooks" in attribute_name
+
+
+def list_torch_hooks(owner: Any) -> list[Any]:
+    """Return the hooks of a layer, an optimizer or a tensor."""
+    tables = [value for key, value in vars(owner).items() if is_torch_hook_dict(key, value)]
+    if isinstance(owner, Tensor):
+        tables += get_gradient_hooks(owner)
+    return [hook for table in tables if table for hook in table.values()]
+
+
+def has_default_state_handling(module: nn.Module) -> bool:
+    """Return whether `state_dict`, `load_state_dict` and `train` run only the code of torch.nn."""
+    layers = [*module.modules()]
+    classes = {kind for layer in layers for kind in type(layer).__mro__}
+    custom = [kind for kind in classes if not kind.__module__.startswith("torch.nn.modules.")]
+    entries = (entry for owner in (*layers, *custom) for entry in vars(owner).items())
+    return all(
+        is_torch_hook_dict(key, value) and not value
+        for key, value in entries
+        if _STATE_MEMBER_PATTERN.search(key)
+    )
+
+
+def summarize_module_structure(module: nn.Module) -> dict[str, Any]:
+    """Return a module's layer classes, parameter dtypes and numbers of hooks.
+
+    Saved states do not include these, so two summaries are compared to detect a change that would
+    be lost. The keys are phrases for warnings, such as "the class of layer fc".
+    """
+    outline: dict[str, Any] = {}
+    for name, part in (*module.named_modules(), *module.named_parameters()):
+        if isinstance(part, Tensor):
+            outline[f"the dtype of {name}"] = part.dtype
+        else:
+            name = f"layer {name}" if name else "the outermost layer"
+            outline[f"the class of {name}"] = type(part).__name__
+        outline[f"the hooks of {name}"] = len(list_torch_hooks(part))
+    return outline
+
+
+def iter_attribute_locations(module: nn.Module) -> Iterator[tuple[str, dict[str, Any], str]]:
+    """Yield the location of each parameter, buffer and custom attribute in a module's layers.
+
+    A location is (dotted name, dict, key), where `dict[key]` holds the value.
+    """
+    for name, part in (*module.named_modules(), *module.named_parameters()):
+        tensor_tables = get_parameter_and_buffer_dicts(part) if isinstance(part, nn.Module) else ()
+        for table in (vars(part), *tensor_tables):
+            keys = (
+                key for key in table if key not in _TORCH_INTERNAL_ATTRIBUTES and key != "training"
+            )
+            yield from ((f"{name}.{key}".lstrip("."), table, key) for key in keys)

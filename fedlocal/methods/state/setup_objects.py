@@ -67,10 +67,8 @@ class SetupObjectIndex:
                     self.attribute_names[path] = {*attributes}
                 elif attributes is None and _is_external_class_instance(value):
                     public = SimpleNamespace(**_read_public_attributes(value))
-                    self._watched[id(value)] = (
-                        public,
-                        Snapshot(public, _NUM_COMPARED_ELEMENTS, is_deep=False),
-                    )
+                    snapshot = Snapshot(public, _NUM_COMPARED_ELEMENTS, is_deep=False)
+                    self._watched[id(value)] = public, snapshot
         self.opaque_ids = self.opaque_ids & self.paths.keys()
 
     def read_attributes_to_store(self, value: Any) -> dict[str, Any] | None:
@@ -143,17 +141,10 @@ def iter_items_with_paths(container: Any, access_path: str) -> Iterator[tuple[st
 
 
 def list_hooks_with_paths(owner: Any, access_path: str) -> list[tuple[str, Any]]:
-    """Return (path, hook) for the torch hooks of a module, optimizer or tensor; otherwise [].
-
-    `access_path` is the expression that leads to `owner`; the hooks get the paths
-    "<path>.hooks[i]".
-    """
-    has_hooks = isinstance(owner, nn.Module | torch.optim.Optimizer | Tensor)
-    return (
-        [*iter_items_with_paths(list_torch_hooks(owner), f"{access_path}.hooks")]
-        if has_hooks
-        else []
-    )
+    """Return ("<path>.hooks[i]", hook) for the torch hooks of a module, optimizer or tensor."""
+    if not isinstance(owner, nn.Module | torch.optim.Optimizer | Tensor):
+        return []
+    return [*iter_items_with_paths(list_torch_hooks(owner), f"{access_path}.hooks")]
 
 
 def list_captured_objects(value: Any, access_path: str) -> Iterator[tuple[str, Any]]:
@@ -166,9 +157,8 @@ def list_captured_objects(value: Any, access_path: str) -> Iterator[tuple[str, A
         yield f"{access_path}.__self__", value.__self__
         yield f"{access_path}.__func__", value.__func__
     elif isinstance(value, partial):
-        yield from iter_items_with_paths(
-            (value.func, *value.args, *value.keywords.values()), access_path
-        )
+        parts = (value.func, *value.args, *value.keywords.values())
+        yield from iter_items_with_paths(parts, access_path)
     elif isinstance(value, FunctionType) and not _is_library_code(value):
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         yield from ((f"{access_path}.{name}", cell) for name, cell in cells)
@@ -176,11 +166,7 @@ def list_captured_objects(value: Any, access_path: str) -> Iterator[tuple[str, A
 
 
 def _iter_referenced_objects(value: Any, access_path: str) -> Iterator[tuple[str, Any]]:
-    """Yield (path, object) for a value's items, attributes, captured variables and hooks.
-
-    Each yielded path extends `access_path`, the expression that leads to `value`, as in
-    "<path>.name".
-    """
+    """Yield (path, object) for a value's items, attributes, captured variables and hooks."""
     if isinstance(value, MUTABLE_TYPES | tuple):
         yield from iter_items_with_paths(value, access_path)
         if isinstance(value, defaultdict):
@@ -190,14 +176,10 @@ def _iter_referenced_objects(value: Any, access_path: str) -> Iterator[tuple[str
     elif isinstance(value, Enum):
         yield from ((f"{access_path}.{member.name}", member) for member in type(value))
     else:
-        yield from (
-            (f"{access_path}.{key}", one)
-            for key, one in (read_attributes_to_save(value) or {}).items()
-        )
-        yield from (
-            *list_captured_objects(value, access_path),
-            *list_hooks_with_paths(value, access_path),
-        )
+        for key, one in (read_attributes_to_save(value) or {}).items():
+            yield f"{access_path}.{key}", one
+        yield from list_captured_objects(value, access_path)
+        yield from list_hooks_with_paths(value, access_path)
 
 
 def _read_public_attributes(value: Any) -> dict[str, Any]:

@@ -3,19 +3,13 @@
 Every round starts from the stored copy. An uninterrupted run therefore takes the same path as a
 resumed one, and no state shares memory with a model that another client trains.
 
-Store fedlocal's own state, such as batch positions, with `client.state` or `server.state`.
-
-This protocol state is hidden from hooks. On a client it is the compressor's state, such as the
-error feedback residual; on the server, the schedule and batch positions, availability and attack.
-
-Track each client's position in its sequence of batches, for a `fedlocal.Method`.
-
-The server stores the positions, as `rounds/cohorts/cohort.py` does for strategies. A position
-counts only the batches of the sequence, whereas the ledger also counts other steps.
+The stored copy also holds fedlocal's internal state, which is hidden from hooks. On a client that
+is the compressor's state, such as the error feedback residual; on the server, the schedule and
+batch positions, availability and attack.
 """
 
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from types import FunctionType
@@ -89,9 +83,9 @@ class StateStore:
         """
         self._sim = sim
         self._role = role
-        entries = [*list_nested_values(state, f"{role}.state", set())]
+        entries = [*_list_nested_values(state, f"{role}.state", set())]
         self._objects = {f"{role}.model": model} if isinstance(model, nn.Module) else {}
-        self._objects |= select_stateful_objects(entries)
+        self._objects |= _select_stateful_objects(entries)
         self._persistent_modules = {
             path: one for path, one in self._objects.items() if isinstance(one, nn.Module)
         }
@@ -104,7 +98,7 @@ class StateStore:
             self._modules["client.model"] = model.module
             self._added_attributes = model.added_attributes
         roots: list[tuple[str, Any]] = [*self._objects.items()]
-        roots += ((path, value) for path, value in entries if must_be_created_in_setup(value))
+        roots += ((path, value) for path, value in entries if _must_be_created_in_setup(value))
         if isinstance(model, WorkingModel) and not roots:
             model.setup_index = model.setup_index or self._index_setup_objects(roots)
             self._setup_objects, self._roots = model.setup_index
@@ -135,7 +129,10 @@ class StateStore:
             return self._empty_state
         graph, tensors, self._unstored = self._serialize_state(state)
         graph = graph | notes | {"format": FORMAT}
-        tensors = append_internal_state(graph, tensors, carried)
+        if carried is not None and not (isinstance(carried, tuple) and not carried):
+            packer = _ArrayPacker({})
+            graph[_GRAPH_KEY] = len(tensors), packer.add(carried, "the state of a component")
+            tensors = *tensors, *packer.finish(None).tensors
         stored = Packed(json.dumps(graph), tuple(map(copy_tensor, tensors)))
         if self._unstored.keys() - self._is_lost.keys():
             self._record_lost_objects(state, stored)
@@ -176,34 +173,23 @@ class StateStore:
             describe_container_type,
         )
         unpack = self._create_unpacker(stored)
-        self._load_objects(graph["objects"], unpack)
-        if stored is not self._last_saved:
-            self._last_saved = None
-            self._load_state_dicts(graph, stored)
-        is_alive = stored is self._last_saved or graph.get("id") == self._id
-        unstored = self._unstored if is_alive else {}
-        return self._read_graph(
-            graph, StateReader(graph["nodes"], self._setup_objects, unpack, unstored)
-        )
-
-    def _load_objects(self, contents: list[Any], unpack: Callable[[Any], Any]) -> None:
-        """Load the modules and trained tensors.
-
-        Raises:
-            MissingObjectError: `contents` does not have one packed structure for each object.
-        """
-        if len(contents) != len(self._objects):
+        if len(graph["objects"]) != len(self._objects):
             raise MissingObjectError
-        for (path, target), content in zip(self._objects.items(), contents, strict=True):
+        for (path, target), content in zip(self._objects.items(), graph["objects"], strict=True):
             if isinstance(target, nn.Module):
                 self._module_values[path].write(unpack(content), path)
             elif isinstance(target, Tensor) and content is not None:
                 data = unpack(content)
                 target.grad = None
                 target.data = data
+        if stored is not self._last_saved:
+            self._last_saved = None
+            self._load_state_dicts(graph, stored)
+        is_alive = stored is self._last_saved or graph.get("id") == self._id
+        unstored = self._unstored if is_alive else {}
 
-    def _read_graph(self, graph: dict[str, Any], reader: StateReader) -> dict[Any, Any]:
-        """Restore the attributes and gradients of the setup objects, and return the state dict."""
+        # Restore the attributes and gradients of the setup objects.
+        reader = StateReader(graph["nodes"], self._setup_objects, unpack, unstored)
         for reference in graph["roots"]:
             with suppress(MissingObjectError):
                 reader.read(reference)
@@ -224,6 +210,7 @@ class StateStore:
         advice = f"create it in setup_{role} and change it in place, or keep its state_dict()"
         packer = Packer(sim.constants, [*self._objects.values()], sim.device, advice)
         writer = StateWriter(self._setup_objects, packer)
+        opaque_ids = self._setup_objects.opaque_ids
         graph: dict[str, Any] = {"nodes": writer.nodes, "objects": [], "extras": []}
         graph["state"] = writer.add(state, f"{role}.state", is_entry=True)
         graph["roots"] = [writer.add(value, path) for path, value in self._roots]
@@ -234,23 +221,18 @@ class StateStore:
         for path, value in self._objects.items():
             if isinstance(value, nn.Module):
                 values = self._module_values[path].read(path)
-                extras = values["attributes"], _read_gradients_to_save(value, path)
+                # Gradients would double the storage of each client's model.
+                named = () if path == "client.model" else value.named_parameters()
+                gradients = {name: one.grad for name, one in named if is_dense(one.grad)}
+                extras = values["attributes"], gradients
                 graph["extras"].append([writer.add(part, path) for part in extras])
                 content = packer.add(values | {"attributes": {}}, path)
             elif isinstance(value, Tensor):
-                content = (
-                    packer.add_tensor(value)
-                    if id(value) in self._setup_objects.opaque_ids
-                    else None
-                )
+                content = packer.add_tensor(value) if id(value) in opaque_ids else None
             else:
                 content = writer.add(value.state_dict(), f"{path}.state_dict()")
             graph["objects"].append(content)
-        fixed = (
-            value
-            for value in self._setup_objects.by_path.values()
-            if id(value) in self._setup_objects.opaque_ids
-        )
+        fixed = (one for one in self._setup_objects.by_path.values() if id(one) in opaque_ids)
         self._refuse_lost_changes(writer.link_views(filter(is_dense, fixed)))
         return graph, packer.finish(None).tensors, writer.unstored
 
@@ -267,11 +249,8 @@ class StateStore:
                     f"a change to {change} in {path} is undone after each round; make the change in"
                     f" setup_{self._role}, or repeat it in every round",
                 )
-            tensor_ids = (
-                {id(one) for _, one in list_tensors(self._persistent_modules[path])}
-                if copied
-                else ()
-            )
+            tensors = list_tensors(self._persistent_modules[path]) if copied else ()
+            tensor_ids = {id(one) for _, one in tensors}
             if entry := next((entry for entry, base in copied if id(base) in tensor_ids), None):
                 refuse(
                     f"{path} copied",
@@ -299,15 +278,12 @@ class StateStore:
         self._load_state_dicts(read_state_graph(stored), stored)
         still_unstored = self._serialize_state(state)[2]
         remaining_ids = {*map(id, still_unstored.values())}
+        module_paths = tuple(f"{path}[" for path in self._persistent_modules)
         for path, one in self._unstored.items():
             # Some optimizers keep the closure or the loss function of their last step.
             is_closure = callable(one) and not (isinstance(one, nn.Module) and one.state_dict())
-            is_closure = (
-                is_closure and ".hooks[" not in path and path not in self._setup_objects.by_path
-            )
-            if ".state_dict()" in path or path.startswith(
-                tuple(f"{at}[" for at in self._persistent_modules)
-            ):
+            is_closure &= ".hooks[" not in path and path not in self._setup_objects.by_path
+            if ".state_dict()" in path or path.startswith(module_paths):
                 self._is_lost[path] = not (is_closure or can_pack(one))
             else:
                 self._is_lost[path] = not is_closure and id(one) in remaining_ids
@@ -333,15 +309,9 @@ class StateStore:
                 parts.append((part_path, one))
                 roots += list_hooks_with_paths(one, part_path)
         for path, module in self._persistent_modules.items():
-            values = (
-                (f"{path}.{name}", table[key])
-                for name, table, key in iter_attribute_locations(module)
-            )
-            roots += (
-                (name, one)
-                for name, one in values
-                if not isinstance(one, (*PRIMITIVE_TYPES, Tensor))
-            )
+            for name, table, key in iter_attribute_locations(module):
+                if not isinstance(table[key], (*PRIMITIVE_TYPES, Tensor)):
+                    roots.append((f"{path}.{name}", table[key]))
         fixed = {id(one) for _, one in parts} - {id(one) for _, one in added if is_dense(one)}
         return SetupObjectIndex([*parts, *roots, *added], fixed | shared), roots
 
@@ -362,17 +332,7 @@ def _describe_unserializable_objects(access_paths: list[str]) -> str:
     )
 
 
-def _read_gradients_to_save(module: nn.Module, access_path: str) -> dict[str, Any]:
-    """Return the dense `.grad` tensors of a module by parameter name, for saving between rounds.
-
-    `access_path` names the module. For "client.model" the result is empty, because saving its
-    gradients would double the storage of each client's model.
-    """
-    named = () if access_path == "client.model" else module.named_parameters()
-    return {name: one.grad for name, one in named if is_dense(one.grad)}
-
-
-def must_be_created_in_setup(value: Any) -> bool:
+def _must_be_created_in_setup(value: Any) -> bool:
     """Return whether a value in `client.state` or `server.state` must come from a setup hook.
 
     Plain data can be rebuilt from a saved state. Functions, random generators, the client's data
@@ -388,7 +348,7 @@ def must_be_created_in_setup(value: Any) -> bool:
     return not isinstance(value, tuple) and read_attributes_to_save(value) is not None
 
 
-def select_stateful_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
+def _select_stateful_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
     """Return the modules, optimizers, schedulers and trained tensors among (path, value) pairs."""
     optimizers = (one for _, one in entries if isinstance(one, torch.optim.Optimizer))
     optimized = {id(p) for one in optimizers for group in one.param_groups for p in group["params"]}
@@ -401,7 +361,7 @@ def select_stateful_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
     return {path: one for path, one in entries if is_object(one)}
 
 
-def list_nested_values(
+def _list_nested_values(
     value: Any, access_path: str, seen_ids: set[int]
 ) -> Iterator[tuple[str, Any]]:
     """Yield (path, value) for a value and, recursively, for all items of its containers.
@@ -414,7 +374,7 @@ def list_nested_values(
         yield access_path, value
         if isinstance(value, MUTABLE_TYPES | tuple):
             for item_path, item in iter_items_with_paths(value, access_path):
-                yield from list_nested_values(item, item_path, seen_ids)
+                yield from _list_nested_values(item, item_path, seen_ids)
 
 
 class _ArrayPacker(Packer):
@@ -430,32 +390,8 @@ class _ArrayPacker(Packer):
         return super()._convert_value(value, path)
 
 
-def append_internal_state(
-    state_graph: dict[str, Any], tensors: tuple[Tensor, ...], internal_state: Any
-) -> tuple[Tensor, ...]:
-    """Append internal state, such as a compressor's residual, to a saved client or server state.
-
-    Args:
-        state_graph: The JSON graph of a client's or the server's state; modified in place.
-        tensors: The tensors to which the graph refers.
-        internal_state: The internal state; None and () add nothing.
-
-    Returns:
-        `tensors`, followed by the tensors of the internal state.
-    """
-    if internal_state is None or (isinstance(internal_state, tuple) and not internal_state):
-        return tensors
-    packer = _ArrayPacker({})
-    state_graph[_GRAPH_KEY] = len(tensors), packer.add(internal_state, "the state of a component")
-    return *tensors, *packer.finish(None).tensors
-
-
 def read_internal_state(packed_state: Packed | None, device: torch.device) -> Any:
-    """Extract fedlocal's internal state from a client's or the server's serialized state.
-
-    The internal state is hidden from the user's hooks; an example is a compressor's error feedback
-    residual. The result is a copy, or None if `packed_state` is None or has no internal state.
-    """
+    """Return a copy of the internal state in a stored state; None if there is none."""
     if packed_state is None:
         return None
     graph = read_state_graph(packed_state)
@@ -464,36 +400,18 @@ def read_internal_state(packed_state: Packed | None, device: torch.device) -> An
     first_tensor, structure = graph[_GRAPH_KEY]
     protocol_part = packed_state._replace(tensors=packed_state.tensors[first_tensor:])
     readers = create_reference_resolvers(protocol_part, {}, device)
-    return rebuild_packed_value(
-        structure, readers | {"array": lambda at: readers["cpu"](at).numpy()}
-    )
+    array_reader = {"array": lambda at: readers["cpu"](at).numpy()}
+    return rebuild_packed_value(structure, readers | array_reader)
 
 
 def read_batch_positions(sim: MethodSimulation, state: MethodState) -> IntArray | None:
     """Return how many batches each client has consumed in all rounds so far, [K].
 
-    Return None with `batch_order=round`, where each round draws its batches independently.
+    The server stores these positions, as `rounds/cohorts/cohort.py` does for strategies. They count
+    only the batches of the sequence, whereas the ledger also counts other steps. Return None with
+    `batch_order=round`, where each round draws its batches independently.
     """
     if sim.batch_order == "round":
         return None
     protocol_state = read_internal_state(state.server, sim.device)
     return protocol_state[-1] if protocol_state else np.zeros(len(sim.clients), np.int64)
-
-
-def compute_next_batch_positions(
-    sim: MethodSimulation, state: MethodState, batches_taken: Mapping[int, int]
-) -> list[IntArray]:
-    """Return each client's total number of consumed batches after this round.
-
-    `batches_taken` holds this round's numbers by client id.
-
-    Returns:
-        A list to append to the server's stored state. It holds one array [K], or nothing with
-        `batch_order=round`, where each round draws its batches independently.
-    """
-    positions = read_batch_positions(sim, state)
-    if positions is None:
-        return []
-    for client, count in batches_taken.items():
-        positions[client] += count
-    return [positions]
