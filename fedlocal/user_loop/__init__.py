@@ -1,5 +1,5 @@
 """Strategies in a training loop that the user has written.
 
 `synchronizer.py` is the entry point for a torchrun script. Flower's `local_round` shares
-`step_hook.py` and `requirements.py`.
+`optimizer.py` and `requirements.py`.
 """

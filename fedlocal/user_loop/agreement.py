@@ -93,7 +93,17 @@ class RoundAgreement:
             RuntimeError: The ranks are in different methods, or at different steps.
         """
         count = len(steps.rates)
-        report = np.zeros(1, _build_report_dtype(period, len(buffer_changes)))
+        fields = [
+            ("call", "<i8"),
+            ("steps", "<i8"),
+            ("proximal_length", "<f8"),
+            ("loss_sum", "<f8"),
+            ("checksums", "<i8", (2,)),
+            ("rates", "<f8", (period,)),
+            ("gains", "<f8", (period,)),
+            ("buffer_changes", "?", (len(buffer_changes),)),
+        ]
+        report = np.zeros(1, np.dtype(fields))
         report["call"] = call
         report["steps"] = count
         report["proximal_length"] = steps.proximal_length
@@ -102,8 +112,13 @@ class RoundAgreement:
         report["rates"][0, :count] = steps.rates
         report["gains"][0, :count] = steps.gains
         report["buffer_changes"] = buffer_changes
-        reports = self._gather_reports(report)
+
+        ranks = self._groups.everyone
+        payload = torch.from_numpy(report.view(np.uint8))
+        parts = ranks.start_gathering_bytes(payload, [len(payload)] * ranks.size)()
+        reports = torch.cat(parts).numpy().view(report.dtype)
         _check_same_call(reports, round_index)
+
         by_worker = reports.reshape(-1, self._groups.ranks_per_worker)
         rates = reports["rates"][:, :count]
         if call is not Call.global_model:
@@ -116,12 +131,6 @@ class RoundAgreement:
             loss_sum=float(by_worker["loss_sum"][self._groups.workers.rank].mean()),
             buffer_changes=[bool(column.any()) for column in reports["buffer_changes"].T],
         )
-
-    def _gather_reports(self, report: np.ndarray) -> np.ndarray:
-        ranks = self._groups.everyone
-        payload = torch.from_numpy(report.view(np.uint8))
-        parts = ranks.start_gathering_bytes(payload, [len(payload)] * ranks.size)()
-        return torch.cat(parts).numpy().view(report.dtype)
 
     def _warn_of_skipped_steps(self, rates: FloatArray) -> None:
         self._num_steps += rates.shape[1]
@@ -192,21 +201,6 @@ def describe_difference(values: Mapping[str, Any], other: Mapping[str, Any], pla
     return ""
 
 
-def _build_report_dtype(period: int, num_buffers: int) -> np.dtype:
-    return np.dtype(
-        [
-            ("call", "<i8"),
-            ("steps", "<i8"),
-            ("proximal_length", "<f8"),
-            ("loss_sum", "<f8"),
-            ("checksums", "<i8", (2,)),
-            ("rates", "<f8", (period,)),
-            ("gains", "<f8", (period,)),
-            ("buffer_changes", "?", (num_buffers,)),
-        ]
-    )
-
-
 def _check_same_call(reports: np.ndarray, round_index: int) -> None:
     calls = [
         f"sync.{Call(report['call']).name}() after {report['steps']} steps" for report in reports
@@ -228,7 +222,7 @@ def _average_taken_steps(values: FloatArray) -> FloatArray:
 
 
 @dataclass(frozen=True)
-class WorkerRanks(Ranks):
+class _WorkerRanks(Ranks):
     """The workers, as the ranks of a round's exchange; `rank` and `size` count workers.
 
     Attributes:
@@ -314,7 +308,7 @@ class WorkerGroups:
         machines = gather_objects(everyone, (socket.gethostname(), torch.get_num_threads()))
         self.threads = min(threads for _, threads in machines)
         is_one_host = len({host for host, _ in machines}) == 1
-        self.workers = WorkerRanks(
+        self.workers = _WorkerRanks(
             rank=everyone.rank // ranks_per_worker,
             size=len(grid),
             exchange_device=device,

@@ -1,11 +1,9 @@
 """A worker's rounds on one flat vector: the client's part, the exchange, and the server's step.
 
-Every worker takes the server's step itself, with the same uploads.
-
-The exchange and the server's step of an elementwise method that reads only sums of updates.
-
-The result has the bits of a round of `runtime=distributed`. But a bucket sends only its sums, and
-the host reads nothing from the device that an earlier bucket of the round has read.
+Every worker takes the server's step itself, with the same uploads. An elementwise method that reads
+only sums of updates takes a `DenseRound`, whose result has the bits of a round of
+`runtime=distributed`. But a bucket then sends only its sums, and the host reads nothing from the
+device that an earlier bucket of the round has read.
 """
 
 from collections import defaultdict
@@ -192,7 +190,7 @@ class Bucket:
 
     @property
     def needs_all_workers(self) -> bool:
-        """Whether the global model is the mean of models that only the workers hold."""
+        """True if the global model is the mean of models that only the workers hold."""
         consensus = self._strategy.mixing.consensus(self.server.mixing, self.server.anchor)
         return consensus is None and is_present(self.client.mixing)
 
@@ -410,7 +408,15 @@ class DenseRound:
             uploads = upload._replace(
                 message=message, inner=inner, correction=correction, buffers=buffers
             )
-            return self._take_server_step(setup, server, uploads)
+            size = len(self._workers)
+            info = self._info._replace(
+                read=server.anchor.expand(size, -1),
+                lengths=torch.full_like(self._info.steps, self._proximal_length),
+            )
+            no_noise = setup.start.new_zeros(size, 0)
+            return run_server_round(
+                setup.strategy, server, uploads, self._workers, no_noise, no_noise[:1], info
+            )[0]
 
         return take_step
 
@@ -427,19 +433,6 @@ class DenseRound:
             weights = list_sum_weights(setup.strategy, server, self._workers, self._info)
             self._sum_weights[key] = drop_proportional_weights(weights, self.are_proportional)
         return self._sum_weights[key]
-
-    def _take_server_step(
-        self, setup: BucketSetup, server: ServerState, uploads: Upload
-    ) -> ServerState:
-        size = len(self._workers)
-        info = self._info._replace(
-            read=server.anchor.expand(size, -1),
-            lengths=torch.full_like(self._info.steps, self._proximal_length),
-        )
-        no_noise = setup.start.new_zeros(size, 0)
-        return run_server_round(
-            setup.strategy, server, uploads, self._workers, no_noise, no_noise[:1], info
-        )[0]
 
 
 class _SharedSums(RunningSums):

@@ -1,4 +1,4 @@
-"""The user's model on one rank: its tensors, inside the wrappers of DDP, FSDP2 or the compiler."""
+"""The user's model on one rank, inside DDP, FSDP2 or the compiler, and its slices by bucket."""
 
 import zlib
 from collections.abc import Iterable, Mapping
@@ -19,8 +19,8 @@ from fedlocal.vectors.trees import ParamSpec, list_embedding_names
 # A round's temporary vectors are several times as large as its bucket, and each bucket costs
 # round trips. On a GPU, the Python time of a bucket counts more than its memory.
 MIN_BUCKET_SIZE = 1 << 20
-GPU_BUCKET_FACTOR = 16
-BUCKETS_OF_LARGE_MODEL = 24
+_GPU_BUCKET_FACTOR = 16
+_BUCKETS_OF_LARGE_MODEL = 24
 
 Rows = slice | EllipsisType
 
@@ -238,8 +238,8 @@ def slice_parameters(model: UserModel, can_split: bool) -> list[Slices]:
     """Return the slices of each bucket; there is one bucket unless `can_split`."""
     tensors = {name: get_local_tensor(p) for name, p in model.trained.items()}
     total = sum(tensor.numel() for tensor in tensors.values())
-    least = MIN_BUCKET_SIZE * (1 if model.device.type == "cpu" else GPU_BUCKET_FACTOR)
-    limit = max(least, total // BUCKETS_OF_LARGE_MODEL) if can_split else total
+    least = MIN_BUCKET_SIZE * (1 if model.device.type == "cpu" else _GPU_BUCKET_FACTOR)
+    limit = max(least, total // _BUCKETS_OF_LARGE_MODEL) if can_split else total
     buckets: list[dict[str, Rows]] = [{}]
     size = 0
     for name, tensor in tensors.items():
@@ -251,11 +251,16 @@ def slice_parameters(model: UserModel, can_split: bool) -> list[Slices]:
             buckets[-1][name] = rows
             size += count
     has_double = any(tensor.dtype == torch.float64 for tensor in tensors.values())
-    zero = torch.zeros(
-        (), dtype=torch.float64 if has_double else torch.float32, device=model.device
-    )
+    dtype = torch.float64 if has_double else torch.float32
+    zero = torch.zeros((), dtype=dtype, device=model.device)
     embeddings = list_embedding_names(model.module)
-    return [_build_slices(tensors, bucket, embeddings, zero) for bucket in buckets]
+    slices = []
+    for bucket in buckets:
+        shapes = tuple(tuple(tensors[name][rows].shape) for name, rows in bucket.items())
+        own_embeddings = tuple(name for name in embeddings if name in bucket)
+        spec = ParamSpec(tuple(bucket), shapes, embeddings=own_embeddings)
+        slices.append(Slices(spec, tuple(bucket.values()), zero.expand(spec.size)))
+    return slices
 
 
 def _split_rows(tensor: Tensor, limit: int) -> list[Rows]:
@@ -264,14 +269,6 @@ def _split_rows(tensor: Tensor, limit: int) -> list[Rows]:
         return [...]
     count = max(1, limit * len(tensor) // tensor.numel())
     return [slice(first, first + count) for first in range(0, len(tensor), count)]
-
-
-def _build_slices(
-    tensors: Mapping[str, Tensor], bucket: dict[str, Rows], embeddings: list[str], zero: Tensor
-) -> Slices:
-    shapes = tuple(tuple(tensors[name][rows].shape) for name, rows in bucket.items())
-    spec = ParamSpec(tuple(bucket), shapes, embeddings=tuple(n for n in embeddings if n in bucket))
-    return Slices(spec, tuple(bucket.values()), zero.expand(spec.size))
 
 
 def copy_to_device(tensor: Tensor, device: torch.device) -> Tensor:

@@ -80,8 +80,18 @@ class UserOptimizer:
         self._check_count()
         self.stand_in = self._build_stand_in()
         self._check_guarantees(self.stand_in)
-        self._check_minimizes()
-        self._check_holds_trained_parameters()
+        maximizes = any(group.get("maximize") for group in self._list_groups())
+        if maximizes and type(strategy.correction) is not NoCorrection:
+            raise ValueError(
+                f"maximize=True would reverse {strategy.correction}; minimize the negated objective"
+            )
+        held = {*map(id, self._list_parameters())}
+        for name, parameter in parameters.items():
+            if id(parameter) not in held:
+                raise ValueError(
+                    f"the optimizer does not hold {name}; freeze it with requires_grad_(False), or"
+                    " pass optimizers for all trained parameters, created after wrapping the model"
+                )
         self.check_holds_no_others()
 
     def check_settings(self) -> None:
@@ -110,7 +120,13 @@ class UserOptimizer:
         if self.treatment != "reset":
             return
         for optimizer in self.wrapped:
-            _reset_state(optimizer)
+            if not isinstance(optimizer, SGD | Adam):
+                optimizer.state.clear()
+                continue
+            # In place: fused SGD leaves new momentum uninitialized if a GradScaler skips that step.
+            for state in optimizer.state.values():
+                for value in filter(torch.is_tensor, state.values()):
+                    value.zero_()
 
     def collect_state(self, key: str) -> dict[str, Tensor]:
         """Return one kind of optimizer state by parameter name, where it exists."""
@@ -179,23 +195,6 @@ class UserOptimizer:
                     " without momentum, or buffers='reset' if the method has that option"
                 )
 
-    def _check_minimizes(self) -> None:
-        correction = self._strategy.correction
-        maximizes = any(group.get("maximize") for group in self._list_groups())
-        if maximizes and type(correction) is not NoCorrection:
-            raise ValueError(
-                f"maximize=True would reverse {correction}; minimize the negated objective"
-            )
-
-    def _check_holds_trained_parameters(self) -> None:
-        held = {*map(id, self._list_parameters())}
-        for name, parameter in self._parameters.items():
-            if id(parameter) not in held:
-                raise ValueError(
-                    f"the optimizer does not hold {name}; freeze it with requires_grad_(False), or"
-                    " pass optimizers for all trained parameters, created after wrapping the model"
-                )
-
 
 def _unwrap_optimizer(optimizer: Any) -> Optimizer:
     while isinstance(getattr(optimizer, "optimizer", None), Optimizer):
@@ -210,16 +209,6 @@ def _unwrap_optimizer(optimizer: Any) -> Optimizer:
             f"{type(optimizer).__name__} communicates by itself; pass a plain optimizer"
         )
     return optimizer
-
-
-def _reset_state(optimizer: Optimizer) -> None:
-    if not isinstance(optimizer, SGD | Adam):
-        optimizer.state.clear()
-        return
-    # In place: fused SGD leaves new momentum uninitialized if a GradScaler skips that step.
-    for state in optimizer.state.values():
-        for value in filter(torch.is_tensor, state.values()):
-            value.zero_()
 
 
 def _list_state_keys(optimizer: Optimizer) -> tuple[str, ...] | None:
@@ -312,10 +301,7 @@ def advance_momentum(
 ) -> tuple[float, float]:
     """Apply the momentum of torch's SGD to one number; return the next velocity and direction.
 
-    Args:
-        group: A parameter group of the optimizer, with its present settings.
-        velocity: The momentum buffer; None before the first step.
-        gradient: The gradient of this step.
+    `group` is the optimizer's parameter group, and `velocity` is None before the first step.
 
     >>> advance_momentum({"momentum": 0.5, "nesterov": True}, 1.0, 1.0)
     (1.5, 1.75)

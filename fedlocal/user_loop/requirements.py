@@ -147,7 +147,15 @@ def check_strategy(strategy: Strategy, examples: float | None) -> None:
             " use local_sgd with a long period"
         )
     _check_period(strategy.period)
-    _check_examples(strategy, examples)
+    if examples is not None:
+        check_number("examples", examples, "; give this rank's number of examples", above=0)
+        return
+    small, large = strategy.mixing.weigh(torch.tensor([1.0, 3.0]), torch.ones(2))
+    if small != large:
+        raise ValueError(
+            f"{strategy.mixing} weights the workers by their data; pass this rank's number of"
+            " examples as examples=, or use weights='uniform'"
+        )
 
 
 def find_whole_model_component(strategy: Strategy) -> Component | None:
@@ -168,16 +176,4 @@ def _check_period(period: Period) -> None:
         raise ValueError(
             f"{period} reads {period.column}, which your loop does not report; use"
             " loss='local_loss', and call sync.step(loss)"
-        )
-
-
-def _check_examples(strategy: Strategy, examples: float | None) -> None:
-    if examples is not None:
-        check_number("examples", examples, "; give this rank's number of examples", above=0)
-        return
-    small, large = strategy.mixing.weigh(torch.tensor([1.0, 3.0]), torch.ones(2))
-    if small != large:
-        raise ValueError(
-            f"{strategy.mixing} weights the workers by their data; pass this rank's number of"
-            " examples as examples=, or use weights='uniform'"
         )

@@ -16,14 +16,12 @@ from torch.optim import SGD, Adam, Optimizer
 from fedlocal.migrations import FORMAT
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.cohorts.memory_needs import list_individual_update_readers
-from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.server import average_learning_rates
 from fedlocal.slots import inner
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.correction.chain import decay_of
 from fedlocal.slots.link_checks import report_stability
 from fedlocal.slots.strategy import Strategy
-from fedlocal.user_loop import worker as saved_state
 from fedlocal.user_loop.agreement import (
     Call,
     CommonRound,
@@ -42,7 +40,14 @@ from fedlocal.user_loop.optimizer import (
     get_proximal_weight,
 )
 from fedlocal.user_loop.requirements import check_strategy, find_whole_model_component
-from fedlocal.user_loop.worker import Worker
+from fedlocal.user_loop.worker import (
+    Worker,
+    export_tree,
+    export_worker,
+    read_saved_state,
+    restore_tree,
+    restore_worker,
+)
 from fedlocal.utils.checks import RankError, check_integer, check_seed
 from fedlocal.utils.run_warnings import warn
 
@@ -83,7 +88,7 @@ def synchronize(
             have different settings.
     """
     with _communicate():
-        worker, settings = start_worker(
+        worker, settings = _start_worker(
             model, optimizer, strategy, ranks_per_worker, examples, seed
         )
         return Synchronizer(worker, strategy, settings)
@@ -125,7 +130,7 @@ class Synchronizer:
         self._begin_round(0, RoundSteps())
         self._remember_weights()
         if worker.groups.everyone.rank == 0:
-            report_start(worker, strategy, self._planned_steps)
+            _report_start(worker, strategy, self._planned_steps)
         worker.optimizer.begin_round()
         worker.send_early()
         worker.model.restrict_ddp(worker.groups.inside)
@@ -228,8 +233,8 @@ class Synchronizer:
             "settings": dict(self._settings),
             "round": self._round,
             "steps": asdict(self._steps),
-            "period": saved_state.export_tree(self._period_state),
-            **saved_state.export_worker(self._worker),
+            "period": export_tree(self._period_state),
+            **export_worker(self._worker),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -241,7 +246,7 @@ class Synchronizer:
         self._check_can_train("load_state_dict")
 
         def read_position() -> tuple[dict[str, Any], dict[str, str]]:
-            saved = saved_state.read_saved_state(state, self._settings)
+            saved = read_saved_state(state, self._settings)
             position = f"step {len(saved['steps']['rates'])} of round {saved['round'] + 1}"
             return saved, {"the saved position": position}
 
@@ -251,10 +256,10 @@ class Synchronizer:
                 groups.everyone, read_position, "load the states of one step"
             )
             groups.workers.wait_for_all()
-            saved_state.restore_worker(self._worker, saved, saved["round"])
+            restore_worker(self._worker, saved, saved["round"])
             self._worker.send_early()
         self._pop_step_settings()
-        self._period_state = saved_state.restore_tree(self._period_state, saved["period"])
+        self._period_state = restore_tree(self._period_state, saved["period"])
         self._begin_round(saved["round"], deepcopy(RoundSteps(**saved["steps"])))
         self._remember_weights()
 
@@ -339,7 +344,7 @@ class Synchronizer:
         self._have_weights_changed = None
 
 
-def start_worker(
+def _start_worker(
     model: nn.Module,
     optimizer: Any,
     strategy: Strategy,
@@ -353,8 +358,19 @@ def start_worker(
     def read_arguments() -> tuple[tuple[UserModel, UserOptimizer, Settings], Settings]:
         check_strategy(strategy, examples)
         check_seed(seed)
-        user_model = UserModel(model, _list_worker_ranks(everyone, ranks_per_worker))
-        _check_shards(user_model, strategy)
+        check_integer("ranks_per_worker", ranks_per_worker, 1)
+        if everyone.size % ranks_per_worker:
+            raise ValueError(
+                f"ranks_per_worker must divide the {everyone.size} ranks, got {ranks_per_worker}"
+            )
+        first = everyone.rank - everyone.rank % ranks_per_worker
+        user_model = UserModel(model, [*range(first, first + ranks_per_worker)])
+        if user_model.is_sharded and (component := find_whole_model_component(strategy)):
+            raise ValueError(
+                f"{type(component).__name__} needs the whole model, and would be another method on"
+                " shards; use DDP within a worker, or an elementwise method such as local_sgd,"
+                " diloco or vrl_sgd without compression"
+            )
         user_optimizer = UserOptimizer(optimizer, strategy, user_model.trained)
         for one in user_optimizer.wrapped:
             check_not_observed(one)
@@ -376,25 +392,6 @@ def start_worker(
     return worker, settings | {"the world size": everyone.size, "the rank": everyone.rank}
 
 
-def _list_worker_ranks(everyone: Ranks, ranks_per_worker: int) -> list[int]:
-    check_integer("ranks_per_worker", ranks_per_worker, 1)
-    if everyone.size % ranks_per_worker:
-        raise ValueError(
-            f"ranks_per_worker must divide the {everyone.size} ranks, got {ranks_per_worker}"
-        )
-    first = everyone.rank - everyone.rank % ranks_per_worker
-    return [*range(first, first + ranks_per_worker)]
-
-
-def _check_shards(model: UserModel, strategy: Strategy) -> None:
-    if model.is_sharded and (component := find_whole_model_component(strategy)):
-        raise ValueError(
-            f"{type(component).__name__} needs the whole model, and would be another method on"
-            " shards; use DDP within a worker, or an elementwise method such as local_sgd, diloco"
-            " or vrl_sgd without compression"
-        )
-
-
 def _describe_settings(model: UserModel, optimizer: UserOptimizer, strategy: Strategy) -> Settings:
     settings: Settings = {"the optimizer": optimizer.name}
     for slot, component in replace(strategy, inner=optimizer.stand_in).components():
@@ -409,7 +406,7 @@ def _describe_settings(model: UserModel, optimizer: UserOptimizer, strategy: Str
     return settings
 
 
-def report_start(worker: Worker, strategy: Strategy, period: int) -> None:
+def _report_start(worker: Worker, strategy: Strategy, period: int) -> None:
     """Print the lines and warnings of a start; `strategy` still has its own optimizer."""
     setup = worker.buckets[0].setup
     workers = worker.groups.workers.size

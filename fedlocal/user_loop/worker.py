@@ -1,4 +1,4 @@
-"""One rank's part of a worker: the rounds of all buckets, on the user's model and optimizer."""
+"""One rank's part of a worker: the rounds of all buckets, its buffers, and its saved state."""
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -120,7 +120,11 @@ class Worker:
         self.buffers.add_changes(common.buffer_changes)
         self.model.reshard()
         first = self.buckets[0]
-        buffers = self._read_buffers(like=first.slices.like)
+        buffers = self.buffers.read(like=first.slices.like)
+        # As in DDP, the buffers of a worker's first rank count. Without shards, only it sends.
+        if self.model.is_sharded and is_present(buffers):
+            device = self.groups.workers.exchange_device
+            buffers = broadcast_from_first(buffers, self.groups.inside, device)
         dense = first.prepare_dense_round(common) if self._is_elementwise else None
         in_flight = deque[Callable[[], Tensor | None]]()
         losses: list[Tensor | None] = []
@@ -140,15 +144,6 @@ class Worker:
         for bucket in self.buckets:
             bucket.slices.write(self.model.trained, bucket.compute_global_model())
         self.buffers.write_global_values()
-
-    def _read_buffers(self, like: Tensor) -> Tree:
-        """Return the buffers of the worker's first rank, which count for the worker as in DDP."""
-        buffers = self.buffers.read(like)
-        if self.model.is_sharded and is_present(buffers):
-            device = self.groups.workers.exchange_device
-            return broadcast_from_first(buffers, self.groups.inside, device)
-        # Without shards, only the first rank sends anyway.
-        return buffers
 
 
 class ChangingBuffers:
