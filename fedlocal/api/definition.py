@@ -165,21 +165,15 @@ class Algorithm:
     def needs_client_evaluation(self, sizes: Iterable[int], is_remote: bool) -> bool:
         """Return the default of `evaluate.clients`: whether each client gets a test set.
 
-        Args:
-            sizes: Number of examples of each client.
-            is_remote: Whether the examples are on remote machines, each of which decides whether
-                it can hold out a test example.
+        `sizes` are the clients' numbers of examples. A remote machine decides by itself whether it
+        can hold out a test example.
         """
         if isinstance(self.strategy, CustomMethod):
             return False
         return self.full_strategy.suits_clients and (is_remote or any(size > 1 for size in sizes))
 
     def choose_goal_column(self, has_client_tests: bool) -> str:
-        """Return the default metric column of a goal.
-
-        Args:
-            has_client_tests: Whether every client is evaluated.
-        """
+        """Return the default metric column of a goal, given whether every client is evaluated."""
         if isinstance(self.strategy, CustomMethod):
             return Goal().column
         # In a private run, no decision may depend on the clients' examples.

@@ -1,6 +1,5 @@
 """Build the run of a `fedlocal.Method` from its definition."""
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -27,7 +26,6 @@ from fedlocal.api.run_data import move_datasets_to_device, open_run_datasets
 from fedlocal.api.scoring_trial import ScoringDryRun
 from fedlocal.api.task_trial import create_template_tensor, infer_task_and_loss
 from fedlocal.data.arrays import as_tensor, match_device_and_float_dtype
-from fedlocal.data.clients.clients import Clients
 from fedlocal.data.lazy.inputs import CollatedInputs, materialize_if_streamed
 from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
@@ -46,11 +44,11 @@ from fedlocal.objective.network.model import (
     freeze_parameters,
     parse_dtype,
 )
-from fedlocal.rounds.attacks import Attack, DataAttack
+from fedlocal.rounds.attacks import DataAttack
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.client_scores import select_evaluated_clients
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
-from fedlocal.rounds.evaluations.scoring import Evaluate, sample_train_loss_examples
+from fedlocal.rounds.evaluations.scoring import sample_train_loss_examples
 from fedlocal.rounds.extensions.attack import find_honest_example_indices, select_honest_clients
 from fedlocal.rounds.extensions.availability import DropOut
 from fedlocal.rounds.extensions.guard import Guard
@@ -133,6 +131,11 @@ def prepare_method_simulation(
         model=first_model, loss=loss, task=task, sources=sources, data=data
     )
 
+    train_loss_set = None
+    if clients.here is None:
+        rows = find_honest_example_indices(clients, protocol.attack).astype(np.int64)
+        train_loss_set = ExampleSet(source, sample_train_loss_examples(evaluate, rows, seed))
+
     sim = MethodSimulation(
         method=method,
         model=first_model if has_shared_model else None,
@@ -148,9 +151,7 @@ def prepare_method_simulation(
             augment=augment,
             dense=_detect_per_pixel_targets(augment, source, loss),
         ),
-        train=_select_train_loss_examples(
-            clients, attack=protocol.attack, train_set=source, evaluate=evaluate, seed=seed
-        ),
+        train=train_loss_set,
         test=sets.get("test"),
         validation=sets.get("validation"),
         client_test=data.client_test,
@@ -208,10 +209,8 @@ def _check_gradient_accumulation(sim: MethodSimulation) -> None:
 def _move_public_inputs_to_device(public: Any, like: Tensor, train_set: Source) -> Any:
     """Move the unlabeled inputs that the server and all clients share to the run's device.
 
-    Args:
-        public: The inputs. Anything but a tensor or a NumPy array is returned unchanged.
-        like: A tensor with the device and the floating-point dtype to use.
-        train_set: The training set, whose image normalization is applied to the inputs too.
+    They get the floating-point dtype of `like`, and the image normalization of `train_set`.
+    Anything but a tensor or a NumPy array is returned unchanged.
     """
     if not isinstance(public, Tensor | np.ndarray):
         return public
@@ -231,7 +230,12 @@ def _create_model(
     """
     model: Any = problem.model
     if callable(model) and not isinstance(model, nn.Module | type):
-        _check_model_factory(model)
+        try:
+            read_signature(model).bind(0)
+        except TypeError as error:
+            raise ValueError(
+                f"model must be a torch.nn.Module, or a function of the client's id alone: {error}"
+            ) from None
         with use_global_seed(seed % (1 << 32)):
             torch.default_generator.manual_seed(seed)
             model = model(client)
@@ -252,26 +256,13 @@ def _create_model(
     return placed
 
 
-def _check_model_factory(function: Callable[..., Any]) -> None:
-    """Raise ValueError unless the function can be called with only a client id."""
-    try:
-        read_signature(function).bind(0)
-    except TypeError as error:
-        raise ValueError(
-            f"model must be a torch.nn.Module, or a function of the client's id alone: {error}"
-        ) from None
-
-
 def _detect_per_pixel_targets(
     augment: Augment, train_set: Source, loss: Any
 ) -> DenseTargets | None:
     """Detect per-pixel targets, such as masks, that augmentation must move with their images.
 
-    `train_set` is the training set, and `loss` may name a target value for pixels outside the
-    image.
-
-    Returns:
-        The properties of these targets; None if the augmentation leaves the targets unchanged.
+    `loss` may name a target value for pixels outside the image. The result is None if the
+    augmentation leaves the targets unchanged.
 
     Raises:
         ValueError: The batches are not (images, targets) pairs that `augment` supports.
@@ -289,20 +280,6 @@ def _detect_per_pixel_targets(
     augment.check(images)
     targets = batch_targets if isinstance(train_set.x, CollatedInputs) else train_set.y
     return detect_per_pixel_targets(augment, images.shape[1:], targets, loss)
-
-
-def _select_train_loss_examples(
-    clients: Clients, attack: Attack | None, train_set: Source, evaluate: Evaluate, seed: int
-) -> ExampleSet | None:
-    """Return the examples for measuring the training loss; None if clients are remote.
-
-    They are chosen from the training set `train_set`, among the examples of the clients that do not
-    take part in `attack`. `evaluate` may limit their number.
-    """
-    if clients.here is not None:
-        return None
-    rows = find_honest_example_indices(clients, attack).astype(np.int64)
-    return ExampleSet(train_set, sample_train_loss_examples(evaluate, rows, seed))
 
 
 def _resolve_monitored_metrics(

@@ -1,6 +1,5 @@
 """Validate a `fedlocal.Method`, and apply the run's optimizer, compression and attacks to it."""
 
-from collections.abc import Iterator
 from copy import copy
 from dataclasses import replace
 from typing import Any, cast
@@ -82,6 +81,94 @@ _REASONS = {
 }
 
 
+def check_method_subclass(method: Method) -> None:
+    """Check that a user's subclass of `Method` is defined correctly.
+
+    Warns of a hook whose name looks mistaken, and of a class attribute `lr`, `period` or `epochs`
+    that has no effect.
+
+    Raises:
+        ValueError: `__init__` has not set these three attributes, or a hook has a wrong signature.
+    """
+    name = type(method).__name__
+    if missing := [key for key in ("lr", "period", "epochs") if key not in vars(method)]:
+        raise ValueError(
+            f"{name}.__init__ does not set {missing[0]}; take **settings, and call"
+            " super().__init__(**settings)"
+        )
+    classes = type(method).__mro__
+    for kind in classes[: classes.index(Method)]:
+        fields = vars(kind).get("__dataclass_fields__", ())
+        for key in {"lr", "period", "epochs"} & {*vars(kind)} - {*fields}:
+            if vars(kind)[key] != getattr(method, key):
+                warn(
+                    f"the class attribute {kind.__name__}.{key} has no effect, and the run uses"
+                    f" {key}={getattr(method, key)}; pass it to the constructor, or as"
+                    f" strategy.{key}",
+                    stacklevel=5,
+                )
+    for hook in HOOKS:
+        arguments = [*read_signature(getattr(Method, hook)).parameters]
+        try:
+            read_signature(getattr(method, hook)).bind(*arguments[1:])
+        except TypeError as error:
+            raise ValueError(
+                f"{type(method).__name__}.{hook} must take ({', '.join(arguments)}): {error}"
+            ) from None
+    if misnamed := suggest_fix_for_misnamed_hook(type(method), [*HOOKS, "keeps_models"]):
+        warn(f"{name} {misnamed}", stacklevel=5)
+
+
+def check_method_supports_settings(
+    method: Method,
+    problem: Problem,
+    algorithm: Algorithm,
+    environment: Environment,
+    observation: Observation,
+) -> None:
+    """Raise ValueError if the run has settings that a user's `Method` would silently ignore.
+
+    A `Method` has its own training code, to which fedlocal cannot add `privacy`, for example. The
+    message lists every such setting with its remedy.
+    """
+    options = problem.options
+    steps = algorithm.steps
+    guard = environment.guard
+    evaluate = observation.evaluate
+    attack = environment.attack
+    lacks_updates = not (
+        are_replies_trained_models(method) and isinstance(problem.model, nn.Module)
+    )
+    is_used_by_key = dict.fromkeys(algorithm.protocol.refused, True) | {
+        "uplink": lacks_updates and algorithm.protocol.uplink != Identity(),
+        "privacy": algorithm.privacy is not None,
+        "mixing": algorithm.mixing is not None,
+        "sampling": type(algorithm.sampling) not in _SUPPORTED_SAMPLINGS,
+        "companion": algorithm.companion is not None or "companion" in algorithm.protocol.refused,
+        "accumulate": steps.accumulate > 1 and overrides_hook(method, "train"),
+        "precision": steps.precision != "full",
+        "model.personal": options.personal,
+        "model.buffers": options.buffers != "average",
+        "model.l2": options.l2,
+        "loss with a context": callable(problem.loss) and takes_context(problem.loss),
+        "deadline": (environment.deadline or Deadline()).seconds is not None,
+        "attack": lacks_updates and is_model_poisoning_attack(attack),
+        "extensions": environment.extensions,
+        "spill": environment.spill is not None,
+        "guard=clip": guard is not None and guard.mode == "clip",
+        "guard.factor": guard is not None and guard.factor is not None,
+        "runtime=distributed": isinstance(resolve_runtime(environment.runtime), Distributed),
+        "diagnostics": observation.diagnostics,
+        "evaluate.fine_tune_steps": evaluate is not None and evaluate.fine_tune_steps,
+    }
+    if keys := [key for key, is_used in is_used_by_key.items() if is_used]:
+        others = "".join(f". Nor can {key}: {_REASONS[key]}" for key in keys[1:])
+        raise ValueError(
+            f"{keys[0]} cannot apply to the fedlocal.Method {type(method).__name__}:"
+            f" {_REASONS[keys[0]]}{others}"
+        )
+
+
 def apply_optimizer_and_compressor(
     algorithm: Algorithm, client_optimizer: InnerOptimiser | None, uplink: Compressor | None
 ) -> Algorithm:
@@ -123,85 +210,6 @@ def apply_optimizer_and_compressor(
             protocol, inner=replace(optimizer, lr=1.0, buffers="reset"), rate=lr_schedule
         )
     return replace(algorithm, strategy=strategy, protocol=protocol)
-
-
-def complete_method_run_settings(
-    algorithm: Algorithm, environment: Environment, clients: Clients
-) -> RunProtocol:
-    """Return the settings that fedlocal applies around the hooks of a user's `Method`.
-
-    The result is `algorithm.protocol` with the run's gradient clipping, client sampling, client
-    availability and attack filled in. These settings are validated as they would be for FedAvg.
-    """
-    base_protocol = algorithm.protocol
-    num_clients = len(clients)
-    protocol = replace(
-        base_protocol,
-        clip_norm=algorithm.steps.clip_norm,
-        sampling=algorithm.sampling or base_protocol.sampling,
-        availability=environment.availability or base_protocol.availability,
-    )
-    fedavg = _build_fedavg_for_checks(protocol)
-    attack = assign_byzantine_clients(environment.attack, clients, fedavg, algorithm.seed)
-    check_cohort_size(fedavg, num_clients, algorithm.participation, attack)
-    protocol.availability.check(fedavg, num_clients)
-    return replace(protocol, attack=attack)
-
-
-def create_update_converter(
-    protocol: RunProtocol, model: nn.Module, like: Tensor, seed: int
-) -> UpdateLink | None:
-    """Create the converter between a `Method`'s `state_dict` replies and flat update vectors.
-
-    Args:
-        protocol: The run's settings, with the uplink compressor and the attack.
-        model: The initial model, which gives the layout of the parameters.
-        like: A tensor with the run's device and dtype.
-        seed: The run's seed.
-
-    Returns:
-        The converter; None if the run neither compresses updates nor has an attack on them.
-    """
-    if protocol.uplink == Identity() and not is_model_poisoning_attack(protocol.attack):
-        return None
-    link = UpdateLink.from_model(protocol.uplink, model, like, seed)
-    check_compressor_formats(_build_fedavg_for_checks(protocol).bind(link.spec), link.start)
-    return link
-
-
-def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
-    """Return the run with the training examples of its Byzantine clients poisoned.
-
-    A backdoor attack also adds test examples with its trigger, on which its success is measured. A
-    run without a data-poisoning attack is returned unchanged.
-    """
-    attack = sim.protocol.attack
-    source = sim.data.source
-    if not isinstance(attack, DataAttack):
-        return sim
-    (x, y), rows = poison_examples(attack, sim.clients, source.x, source.y, sim.seed)
-    poison = PoisonedData(attack, replace(source, x=x, y=y), rows)
-    sim = replace(sim, data=replace(sim.data, poison=poison))
-    test = sim.test and sim.test.source
-    if test is None or (triggered := attack.wanted(source.x, test.x, test.y)) is None:
-        return sim
-    x, y = triggered
-    return replace(sim, triggered=ExampleSet(replace(test, x=x, y=y), np.arange(len(x))))
-
-
-def _build_fedavg_for_checks(protocol: RunProtocol) -> Strategy:
-    """Return a FedAvg `Strategy` with the optimizer, compressor, weights and sampling given.
-
-    It is never trained. It lets the checks for strategies validate `protocol`, the settings of a
-    run with a user's `Method`.
-    """
-    return Strategy(
-        protocol.inner,
-        ConstantPeriod(1),
-        uplink=protocol.uplink,
-        mixing=WeightedMean(protocol.weights),
-        sampling=protocol.sampling,
-    )
 
 
 def _replace_optimizer_and_compressor(
@@ -254,105 +262,74 @@ def _warn_of_lr_conflict(strategy_lr: Any, optimizer_lr: Any) -> None:
         warn(f"the local steps use inner's lr={optimizer_lr}, not lr={strategy_lr}", stacklevel=4)
 
 
-def check_method_subclass(method: Method) -> None:
-    """Check that a user's subclass of `Method` is defined correctly.
+def complete_method_run_settings(
+    algorithm: Algorithm, environment: Environment, clients: Clients
+) -> RunProtocol:
+    """Return the settings that fedlocal applies around the hooks of a user's `Method`.
 
-    Warns of a hook whose name looks mistaken, and of a class attribute `lr`, `period` or `epochs`
-    that has no effect.
-
-    Raises:
-        ValueError: `__init__` has not set these three attributes, or a hook has a wrong signature.
+    The result is `algorithm.protocol` with the run's gradient clipping, client sampling, client
+    availability and attack filled in. These settings are validated as they would be for FedAvg.
     """
-    name = type(method).__name__
-    if missing := [key for key in ("lr", "period", "epochs") if key not in vars(method)]:
-        raise ValueError(
-            f"{name}.__init__ does not set {missing[0]}; take **settings, and call"
-            " super().__init__(**settings)"
-        )
-    classes = type(method).__mro__
-    for kind in classes[: classes.index(Method)]:
-        fields = vars(kind).get("__dataclass_fields__", ())
-        for key in {"lr", "period", "epochs"} & {*vars(kind)} - {*fields}:
-            if vars(kind)[key] != getattr(method, key):
-                warn(
-                    f"the class attribute {kind.__name__}.{key} has no effect, and the run uses"
-                    f" {key}={getattr(method, key)}; pass it to the constructor, or as"
-                    f" strategy.{key}",
-                    stacklevel=5,
-                )
-    for hook in HOOKS:
-        _check_hook_signature(method, hook)
-    if misnamed := suggest_fix_for_misnamed_hook(type(method), [*HOOKS, "keeps_models"]):
-        warn(f"{name} {misnamed}", stacklevel=5)
-
-
-def check_method_supports_settings(
-    method: Method,
-    problem: Problem,
-    algorithm: Algorithm,
-    environment: Environment,
-    observation: Observation,
-) -> None:
-    """Raise ValueError if the run has settings that a user's `Method` would silently ignore.
-
-    A `Method` has its own training code, to which fedlocal cannot add `privacy`, for example. The
-    message lists every such setting with its remedy.
-    """
-    if keys := [*_list_unsupported_settings(method, problem, algorithm, environment, observation)]:
-        others = "".join(f". Nor can {key}: {_REASONS[key]}" for key in keys[1:])
-        raise ValueError(
-            f"{keys[0]} cannot apply to the fedlocal.Method {type(method).__name__}:"
-            f" {_REASONS[keys[0]]}{others}"
-        )
-
-
-def _check_hook_signature(method: Method, hook: str) -> None:
-    """Raise ValueError if a hook does not accept the arguments that `Method` declares for it."""
-    arguments = [*read_signature(getattr(Method, hook)).parameters]
-    try:
-        read_signature(getattr(method, hook)).bind(*arguments[1:])
-    except TypeError as error:
-        raise ValueError(
-            f"{type(method).__name__}.{hook} must take ({', '.join(arguments)}): {error}"
-        ) from None
-
-
-def _list_unsupported_settings(
-    method: Method,
-    problem: Problem,
-    algorithm: Algorithm,
-    environment: Environment,
-    observation: Observation,
-) -> Iterator[str]:
-    """Yield the name of each setting that the run uses and the method does not support."""
-    options = problem.options
-    steps = algorithm.steps
-    guard = environment.guard
-    evaluate = observation.evaluate
-    attack = environment.attack
-    lacks_updates = not (
-        are_replies_trained_models(method) and isinstance(problem.model, nn.Module)
+    base_protocol = algorithm.protocol
+    num_clients = len(clients)
+    protocol = replace(
+        base_protocol,
+        clip_norm=algorithm.steps.clip_norm,
+        sampling=algorithm.sampling or base_protocol.sampling,
+        availability=environment.availability or base_protocol.availability,
     )
-    is_used_by_key = dict.fromkeys(algorithm.protocol.refused, True) | {
-        "uplink": lacks_updates and algorithm.protocol.uplink != Identity(),
-        "privacy": algorithm.privacy is not None,
-        "mixing": algorithm.mixing is not None,
-        "sampling": type(algorithm.sampling) not in _SUPPORTED_SAMPLINGS,
-        "companion": algorithm.companion is not None or "companion" in algorithm.protocol.refused,
-        "accumulate": steps.accumulate > 1 and overrides_hook(method, "train"),
-        "precision": steps.precision != "full",
-        "model.personal": options.personal,
-        "model.buffers": options.buffers != "average",
-        "model.l2": options.l2,
-        "loss with a context": callable(problem.loss) and takes_context(problem.loss),
-        "deadline": (environment.deadline or Deadline()).seconds is not None,
-        "attack": lacks_updates and is_model_poisoning_attack(attack),
-        "extensions": environment.extensions,
-        "spill": environment.spill is not None,
-        "guard=clip": guard is not None and guard.mode == "clip",
-        "guard.factor": guard is not None and guard.factor is not None,
-        "runtime=distributed": isinstance(resolve_runtime(environment.runtime), Distributed),
-        "diagnostics": observation.diagnostics,
-        "evaluate.fine_tune_steps": evaluate is not None and evaluate.fine_tune_steps,
-    }
-    return (key for key, is_used in is_used_by_key.items() if is_used)
+    fedavg = _build_fedavg_for_checks(protocol)
+    attack = assign_byzantine_clients(environment.attack, clients, fedavg, algorithm.seed)
+    check_cohort_size(fedavg, num_clients, algorithm.participation, attack)
+    protocol.availability.check(fedavg, num_clients)
+    return replace(protocol, attack=attack)
+
+
+def create_update_converter(
+    protocol: RunProtocol, model: nn.Module, like: Tensor, seed: int
+) -> UpdateLink | None:
+    """Create the converter between a `Method`'s `state_dict` replies and flat update vectors.
+
+    `model` gives the layout of the parameters, and `like` the run's device and dtype. The result is
+    None if the run neither compresses updates nor has an attack on them.
+    """
+    if protocol.uplink == Identity() and not is_model_poisoning_attack(protocol.attack):
+        return None
+    link = UpdateLink.from_model(protocol.uplink, model, like, seed)
+    check_compressor_formats(_build_fedavg_for_checks(protocol).bind(link.spec), link.start)
+    return link
+
+
+def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
+    """Return the run with the training examples of its Byzantine clients poisoned.
+
+    A backdoor attack also adds test examples with its trigger, on which its success is measured. A
+    run without a data-poisoning attack is returned unchanged.
+    """
+    attack = sim.protocol.attack
+    source = sim.data.source
+    if not isinstance(attack, DataAttack):
+        return sim
+    (x, y), rows = poison_examples(attack, sim.clients, source.x, source.y, sim.seed)
+    poison = PoisonedData(attack, replace(source, x=x, y=y), rows)
+    sim = replace(sim, data=replace(sim.data, poison=poison))
+    test = sim.test and sim.test.source
+    if test is None or (triggered := attack.wanted(source.x, test.x, test.y)) is None:
+        return sim
+    x, y = triggered
+    return replace(sim, triggered=ExampleSet(replace(test, x=x, y=y), np.arange(len(x))))
+
+
+def _build_fedavg_for_checks(protocol: RunProtocol) -> Strategy:
+    """Return a FedAvg `Strategy` with the optimizer, compressor, weights and sampling given.
+
+    It is never trained. It lets the checks for strategies validate `protocol`, the settings of a
+    run with a user's `Method`.
+    """
+    return Strategy(
+        protocol.inner,
+        ConstantPeriod(1),
+        uplink=protocol.uplink,
+        mixing=WeightedMean(protocol.weights),
+        sampling=protocol.sampling,
+    )

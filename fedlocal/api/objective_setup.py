@@ -9,7 +9,6 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.api.run_checks import check_labels_known_for_loss
 from fedlocal.api.run_data import EvaluationSets, RunData, move_datasets_to_device
 from fedlocal.api.scoring_trial import ScoringDryRun
 from fedlocal.api.task_trial import create_template_tensor, infer_task_and_loss
@@ -26,6 +25,7 @@ from fedlocal.objective.checks.dry_run import (
 from fedlocal.objective.checks.gradient_check import explain_inexact_accumulation
 from fedlocal.objective.checks.trimming_check import is_sensitive_to_padding
 from fedlocal.objective.layout import BATCH_NORMS
+from fedlocal.objective.loss_context import get_loss_name, takes_context
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.model import check_model, copy_model_to_device, parse_dtype
 from fedlocal.objective.scoring.decision import Scoring
@@ -79,9 +79,23 @@ def build_run_objective(
     loss = problem.loss
     if problem.forward is not None or data.is_collated:
         task, loss = _infer_task_on_device(problem, environment, observation, data)
-        check_labels_known_for_loss(task, loss)
+        # A `LossContext` has label counts.
+        if takes_context(loss) and not task.has_labels:
+            raise ValueError(
+                f"loss={get_loss_name(loss)} reads a context, which needs each example's target in"
+                " advance: the last entry of its tuple, or the Dataset's attribute `targets`"
+            )
     if isinstance(problem.model, nn.Module) and pick_device(environment.device).type == "cpu":
-        _tune_malloc_for_model(problem.model, len(data.clients))
+        # The checks before training copy the model many times, so malloc should reuse such blocks.
+        trained = (
+            one for one in problem.model.parameters() if one.requires_grad and not is_lazy(one)
+        )
+        model_bytes = sum(one.numel() * one.element_size() for one in trained)
+        num_clients = len(data.clients)
+        # Few strategies keep more than four copies per client.
+        tune_malloc_for_large_models(
+            model_bytes, num_clients, lambda: 4 * num_clients * model_bytes
+        )
     return build_objective(
         model=cast(nn.Module, problem.model),
         loss=loss,
@@ -97,18 +111,6 @@ def build_run_objective(
         task=task,
         evaluation_size=data.evaluate.batch_size,
     )
-
-
-def _tune_malloc_for_model(model: nn.Module, num_clients: int) -> None:
-    """Let malloc reuse freed blocks of the model's size, if enough memory is free.
-
-    This speeds up the checks before training, which copy the model many times. `num_clients` is
-    used to estimate the memory of a round.
-    """
-    trained = (one for one in model.parameters() if one.requires_grad and not is_lazy(one))
-    model_bytes = sum(one.numel() * one.element_size() for one in trained)
-    # Few strategies keep more than four copies per client.
-    tune_malloc_for_large_models(model_bytes, num_clients, lambda: 4 * num_clients * model_bytes)
 
 
 def _infer_task_on_device(
@@ -204,9 +206,7 @@ def warn_of_decay_without_grad(sim: Simulation) -> None:
 def warn_of_lost_eval_mode(user_model: object, get_training_model: Callable[[], nn.Module]) -> None:
     """Warn if training switches a BatchNorm layer that the user put in eval mode to train mode.
 
-    Args:
-        user_model: The model as the user passed it.
-        get_training_model: Returns the run's model in train mode; called only if needed.
+    `get_training_model` returns the run's model in train mode, and is called only if needed.
     """
     layers = (
         user_model.named_modules()
@@ -289,11 +289,8 @@ def split_oversized_text_batches(sim: Simulation) -> Simulation:
     windows = int(sim.clients.sizes.max())
     if not needs_micro_batches(windows, micro_batch_size):
         return sim
-    if not (
-        cause := _find_large_batch_cause(
-            sim, needs_micro_batches(FULL_BATCH_CHUNK_SIZE, micro_batch_size)
-        )
-    ):
+    has_large_chunks = needs_micro_batches(FULL_BATCH_CHUNK_SIZE, micro_batch_size)
+    if not (cause := _find_large_batch_cause(sim, has_large_chunks)):
         return sim
     if not (reason := _find_micro_batching_obstacle(sim)):
         return replace(sim, objective=replace(objective, micro_batch=micro_batch_size))
@@ -317,13 +314,8 @@ def split_oversized_text_batches(sim: Simulation) -> Simulation:
 def _find_large_batch_cause(sim: Simulation, has_large_chunks: bool) -> str:
     """Return why a language-model run would compute an oversized batch; "" if it would not.
 
-    Args:
-        sim: A run whose largest client has too many token sequences for one forward pass.
-        has_large_chunks: Whether even the fixed-size chunks, in which a gradient over all of a
-            client's examples is normally computed, have too many sequences.
-
-    Returns:
-        "batch_size=0" or "a full gradient", for a message to the user, or "".
+    The run's largest client has too many token sequences for one forward pass. With
+    `has_large_chunks`, so have the fixed-size chunks in which a full gradient is normally computed.
     """
     if sim.batch_size is None:
         return "batch_size=0"

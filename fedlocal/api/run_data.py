@@ -101,7 +101,17 @@ def open_run_datasets(
     """
     is_partitioned = isinstance(problem.clients, Clients)
     opened = dict[str, JoinedDatasets]()
-    opener = _create_dataset_opener(problem, algorithm, needs_xy_tensors)
+    strategy = None if needs_xy_tensors else algorithm.strategy
+    opener = DatasetOpener(
+        stream=problem.stream,
+        workers=problem.workers,
+        seed=algorithm.seed,
+        pixels=problem.clients.pixels if isinstance(problem.clients, Clients) else None,
+        has_forward=problem.forward is not None,
+        has_hooks=isinstance(strategy, Method) and overrides_hook(strategy, "train", "evaluate"),
+        is_single=max(list_batch_sizes(algorithm.batch_size)) == 1,
+        is_eager=isinstance(strategy, Method),
+    )
     evaluate = observation.evaluate or Evaluate()
     with opener.cleanup:
         clients = _concatenate_client_train_sets(problem.clients, opener, opened)
@@ -139,7 +149,16 @@ def open_run_datasets(
         if is_random:
             warn_of_random_eval_transforms("evaluate.clients")
     if held_out is None:
-        _check_evaluation_data_exists(problem, observation)
+        if observation.evaluate is not None and observation.evaluate.fine_tune_steps:
+            raise ValueError(
+                "evaluate.fine_tune_steps is for the evaluation of clients; give"
+                " evaluate.clients=true"
+            )
+        if observation.metrics and problem.test is None and problem.validation is None:
+            raise ValueError(
+                f"metrics {', '.join(observation.metrics)} have nothing to measure: there is no"
+                " test set and no validation set; give one, or evaluate.clients=true"
+            )
 
     batch_size = assign_batch_sizes(algorithm.batch_size, len(clients))
     keeps_size = is_partitioned or is_per_client_batch_size(algorithm.batch_size)
@@ -160,36 +179,12 @@ def open_run_datasets(
     )
 
 
-def _create_dataset_opener(
-    problem: Problem, algorithm: Algorithm, needs_xy_tensors: bool
-) -> DatasetOpener:
-    """Return the `DatasetOpener` that loads or streams the run's datasets.
-
-    With `needs_xy_tensors`, it produces (x, y) tensors where possible, even if the hooks of a
-    user's `Method` would read the batches.
-    """
-    strategy = None if needs_xy_tensors else algorithm.strategy
-    return DatasetOpener(
-        stream=problem.stream,
-        workers=problem.workers,
-        seed=algorithm.seed,
-        pixels=problem.clients.pixels if isinstance(problem.clients, Clients) else None,
-        has_forward=problem.forward is not None,
-        has_hooks=isinstance(strategy, Method) and overrides_hook(strategy, "train", "evaluate"),
-        is_single=max(list_batch_sizes(algorithm.batch_size)) == 1,
-        is_eager=isinstance(strategy, Method),
-    )
-
-
 def _concatenate_client_train_sets(
     client_data: Any, opener: DatasetOpener, opened_datasets: dict[str, JoinedDatasets]
 ) -> Clients:
     """Concatenate the clients' training datasets into one `Clients` object.
 
-    Args:
-        client_data: One dataset per client, or a `Clients` object, which is returned unchanged.
-        opener: Loads or streams the datasets.
-        opened_datasets: Receives the concatenated datasets under the key "clients".
+    `opened_datasets` receives them under "clients". A `Clients` object is returned unchanged.
     """
     if isinstance(client_data, Clients):
         return client_data
@@ -212,12 +207,8 @@ def _concatenate_client_test_sets(
 ) -> HeldOut | None:
     """Concatenate the per-client test sets into one `HeldOut` object.
 
-    Args:
-        client_test: A dataset or None for each client. If the argument itself is None or a
-            `HeldOut`, it is returned unchanged.
-        num_clients: Number of clients.
-        opener: Loads or streams the datasets.
-        opened_datasets: Receives the concatenated datasets under the key "client_test".
+    `client_test` has a dataset or None for each client, and `opened_datasets` receives them under
+    "client_test". None or a `HeldOut` in place of that list is returned unchanged.
     """
     if client_test is None or isinstance(client_test, HeldOut):
         return client_test
@@ -236,23 +227,6 @@ def _list_consecutive_rows(sizes: Any) -> list[IntArray]:
     return np.split(np.arange(ends[-1]), ends[:-1])
 
 
-def _check_evaluation_data_exists(problem: Problem, observation: Observation) -> None:
-    """Raise ValueError if a requested evaluation has no data to run on.
-
-    This is called for runs without per-client test sets. Evaluation after local fine-tuning is then
-    impossible, and extra metrics need a global test or validation set.
-    """
-    if observation.evaluate is not None and observation.evaluate.fine_tune_steps:
-        raise ValueError(
-            "evaluate.fine_tune_steps is for the evaluation of clients; give evaluate.clients=true"
-        )
-    if observation.metrics and problem.test is None and problem.validation is None:
-        raise ValueError(
-            f"metrics {', '.join(observation.metrics)} have nothing to measure: there is no test"
-            " set and no validation set; give one, or evaluate.clients=true"
-        )
-
-
 def _warn_of_class_mismatch(problem: Problem) -> None:
     """Warn if the evaluation sets number their classes differently than the first client."""
     clients = problem.clients if isinstance(problem.clients, list | tuple) else ()
@@ -267,11 +241,7 @@ def _warn_of_class_mismatch(problem: Problem) -> None:
 class EvaluationSets(NamedTuple):
     """The held-out datasets on the run's device; None for a set that the run lacks.
 
-    Attributes:
-        test: The global test set.
-        validation: The global validation set.
-        client_test: The per-client test sets.
-        root: The examples that the server trains on, as in FLTrust.
+    `root` has the examples that the server trains on, as in FLTrust.
     """
 
     test: Examples | None
@@ -285,12 +255,8 @@ def move_evaluation_sets_to_device(
 ) -> EvaluationSets:
     """Return the evaluation sets on the run's device, after checking the model on each.
 
-    Args:
-        data: The datasets of a `Strategy` run.
-        server_examples: The examples that the server trains on (FLTrust's root dataset), or the
-            number of them to take from the validation set; None if the server does not train.
-        built_objective: The model, the loss and the training examples, already on the device.
-        seed: Seed for drawing the server's examples from the validation set.
+    `server_examples` are the examples that the server trains on (FLTrust's root dataset), or the
+    number of them to draw from the validation set with `seed`; None if the server does not train.
     """
     clients = data.clients
     held_out = data.client_test
@@ -301,11 +267,18 @@ def move_evaluation_sets_to_device(
         }
         client_test = held_out and HeldOut(*sets.get("client_test", sets["clients"]), held_out.rows)
         return EvaluationSets(sets.get("test"), sets.get("validation"), client_test, root=None)
-    client_test = (
-        None
-        if held_out is None
-        else _move_client_test_sets_to_device(held_out, clients, built_objective)
-    )
+    objective = built_objective.objective
+    if held_out is None:
+        client_test = None
+    elif held_out.x is clients.x and clients.here is not None:
+        # The examples are on other machines, and are not checked.
+        client_test = held_out._replace(x=objective.x, y=objective.y)
+    else:
+        x, y = convert_like_training_data(
+            held_out.x, held_out.y, objective.x, objective.y, "client_test"
+        )
+        check_test_set(built_objective, x, y, "client_test")
+        client_test = held_out._replace(x=x, y=y)
     validation = _move_evaluation_set_to_device(
         data.validation, clients, built_objective, "validation"
     )
@@ -319,15 +292,32 @@ def move_evaluation_sets_to_device(
     return EvaluationSets(test, validation, client_test, server_examples)
 
 
+def _move_evaluation_set_to_device(
+    dataset: Any, clients: Clients, built_objective: BuiltObjective, name: str
+) -> Examples | None:
+    """Move an evaluation set to the run's device, and check that it fits the model.
+
+    The set must follow the image format of `clients`. Error messages call it `name`.
+    """
+    if dataset is None:
+        return None
+    x = built_objective.objective.x
+    y = built_objective.objective.y
+    reject_list_of_test_sets(dataset, x, name)
+    inputs, targets = convert_like_training_data(
+        *examples_to_tensors(dataset, name, clients.pixels), x, y, name
+    )
+    check_test_set(built_objective, inputs, targets, name)
+    return Examples(inputs, targets)
+
+
 def move_datasets_to_device(
     data: RunData, like: Tensor, unsqueezes_targets: bool = False
 ) -> dict[str, Source]:
     """Move the run's training and evaluation sets to its device, and return them by name.
 
-    Args:
-        data: The run's datasets.
-        like: A tensor with the device and the floating-point dtype to use.
-        unsqueezes_targets: Whether to reshape in-memory floating-point targets from [n] to [n, 1].
+    `like` has the device and the floating-point dtype to use. With `unsqueezes_targets`, in-memory
+    floating-point targets are reshaped from [n] to [n, 1].
 
     Returns:
         Those of "clients" (the training set), "client_test", "validation" and "test" that exist.
@@ -352,45 +342,3 @@ def move_datasets_to_device(
         is_column = unsqueezes_targets and name not in data.origin.lazy and y.is_floating_point()
         sources[name] = Source(x, y[:, None] if is_column and y.dim() == 1 else y, scale)
     return sources
-
-
-def _move_client_test_sets_to_device(
-    held_out: HeldOut, clients: Clients, built_objective: BuiltObjective
-) -> HeldOut:
-    """Move the per-client test sets to the run's device, and check that they fit the model.
-
-    `built_objective` has the model and the training examples on that device. Test examples that are
-    on other machines are not checked.
-    """
-    objective = built_objective.objective
-    if held_out.x is clients.x and clients.here is not None:
-        # The examples are on other machines.
-        return held_out._replace(x=objective.x, y=objective.y)
-    x, y = convert_like_training_data(
-        held_out.x, held_out.y, objective.x, objective.y, "client_test"
-    )
-    check_test_set(built_objective, x, y, "client_test")
-    return held_out._replace(x=x, y=y)
-
-
-def _move_evaluation_set_to_device(
-    dataset: Any, clients: Clients, built_objective: BuiltObjective, name: str
-) -> Examples | None:
-    """Move an evaluation set to the run's device, and check that it fits the model.
-
-    Args:
-        dataset: The examples; for None, None is returned.
-        clients: The training data, whose image format the set must follow.
-        built_objective: The model, the loss and the training examples, already on the device.
-        name: The set's name in error messages, such as "test".
-    """
-    if dataset is None:
-        return None
-    x = built_objective.objective.x
-    y = built_objective.objective.y
-    reject_list_of_test_sets(dataset, x, name)
-    inputs, targets = convert_like_training_data(
-        *examples_to_tensors(dataset, name, clients.pixels), x, y, name
-    )
-    check_test_set(built_objective, inputs, targets, name)
-    return Examples(inputs, targets)

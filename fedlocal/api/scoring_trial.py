@@ -1,4 +1,4 @@
-"""Infer from trial batches how metrics read a model's outputs, and check the monitored metric."""
+"""Infer from trial batches how metrics read a model's outputs."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -170,7 +170,9 @@ class ScoringDryRun:
         if self.task is not None and not self.task.has_labels:
             training.append(self.task.targets)
         held_out = [targets for batches in samples.values() for targets in batches]
-        if _are_soft_labels(training) and _are_hard_labels(held_out):
+        is_fractional = not all(map(has_integer_values, training))
+        is_soft = is_fractional and all(map(is_in_unit_range, training))
+        if is_soft and all(map(has_integer_values, held_out)) and any(y.any() for y in held_out):
             return held_out
         return training + held_out
 
@@ -185,20 +187,6 @@ class ScoringDryRun:
         starts = _select_spaced_rows(rows, _SAMPLED_BATCHES).tolist()
         pairs = (self._run_batch(model, name, start, size) for start in starts)
         return [targets for _, targets in filter(None, pairs)]
-
-
-def _are_soft_labels(target_batches: list[Tensor]) -> bool:
-    """Return whether all targets lie in [0, 1], and some are fractional."""
-    return all(map(is_in_unit_range, target_batches)) and not all(
-        map(has_integer_values, target_batches)
-    )
-
-
-def _are_hard_labels(target_batches: list[Tensor]) -> bool:
-    """Return whether all targets are integers, and some are nonzero."""
-    return all(map(has_integer_values, target_batches)) and any(
-        targets.any() for targets in target_batches
-    )
 
 
 def _select_spaced_rows(rows: IntArray | range, count: int) -> IntArray:
