@@ -18,7 +18,7 @@ from fedlocal.runs.callbacks.progress_checks import (
 )
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, Checkpointing, Journal, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.loop import ActiveRun, RoundLoopSettings, Trainer, run_rounds
+from fedlocal.runs.loop import ActiveRun, Trainer, run_rounds
 from fedlocal.runs.ranks import RankTrainer
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.trainers import SlotTrainer
@@ -68,26 +68,42 @@ def drive_run(
     if folder is not None:
         is_private = isinstance(trainer, SlotTrainer) and trainer.sim.account is not None
         start_saving_warnings(folder, is_private, keep_existing=bool(run.progress.history))
-    checkpoint_callbacks = _create_checkpoint_callbacks(
-        trainer, folder, checkpointing or Checkpointing(), pending_signals
-    )
-    all_callbacks = [
-        *recorders,
-        *callbacks,
-        *_create_progress_callbacks(
-            trainer.settings, progress_label, warn_of_problems, estimates_duration
-        ),
+
+    schedule = checkpointing or Checkpointing()
+    saver: Checkpoints | RankCheckpoints | None = None
+    if isinstance(trainer, RankTrainer):
+        saver = RankCheckpoints(trainer, folder, schedule, pending_signals)
+        stop = StopAtSignal(saver.signals, folder)
+    elif folder is None or trainer.settings.rounds == 0:
+        stop = StopAtSignal(pending_signals)
+    else:
+        saver = Checkpoints(folder / CHECKPOINT, schedule, trainer, pending_signals)
+        stop = StopAtSignal(pending_signals, folder)
+
+    settings = trainer.settings
+    all_callbacks = [*recorders, *callbacks]
+    if warn_of_problems:
+        all_callbacks += create_progress_checks(settings.guard.loss)
+    if progress_label is not None:
+        # rich takes 50 ms to import.
+        from fedlocal.runs.callbacks.progress_bar import create_progress_display
+
+        all_callbacks.append(create_progress_display(progress_label))
+    budget = find_budget(settings.goal)
+    if estimates_duration and settings.max_steps is None and budget is None:
+        all_callbacks.append(DurationEstimator(settings.evaluate))
+    if saver is not None:
         # After the recorders, so that a kill in between repeats a round and does not lose it.
-        *checkpoint_callbacks,
-    ]
+        all_callbacks.append(saver)
+    all_callbacks.append(stop)
+
     # A refusal within a round saves the states from before it.
     may_refuse = isinstance(trainer, SlotTrainer) and trainer.sim.objective.writes.needs_watch
     with Callbacks(trainer, run.progress, all_callbacks) as dispatcher:
-        with _save_checkpoint_on_refusal(run, checkpoint_callbacks[0]):
+        with _save_checkpoint_on_refusal(run, saver):
             keeps_states = may_refuse or list_snapshot_keeping_callbacks(callbacks)
             run_rounds(run, dispatcher.after_round, free_old_states=not keeps_states)
         run.progress = trainer.conclude(run.progress)
-        budget = find_budget(trainer.settings.goal)
         if reason := run.progress.state.divergence:
             record_warning(f"the run ended after round {len(run.progress.history)}: {reason}")
         elif (
@@ -99,7 +115,9 @@ def drive_run(
 
 
 @contextmanager
-def _save_checkpoint_on_refusal(run: ActiveRun, saver: Callback) -> Iterator[None]:
+def _save_checkpoint_on_refusal(
+    run: ActiveRun, saver: Checkpoints | RankCheckpoints | None
+) -> Iterator[None]:
     """Save the completed rounds if the next one is refused."""
     try:
         yield
@@ -109,110 +127,27 @@ def _save_checkpoint_on_refusal(run: ActiveRun, saver: Callback) -> Iterator[Non
             is_refusal = bool(run.trainer.refusals)
         else:
             is_refusal = any(isinstance(one, DeviationRefused) for one in list_causes(error))
-        if is_refusal and isinstance(saver, Checkpoints | RankCheckpoints) and run.progress.history:
+        if is_refusal and saver is not None and run.progress.history:
             saver.save(Snapshot(run.trainer, run.progress))
         raise
-
-
-def _create_progress_callbacks(
-    settings: RoundLoopSettings,
-    progress_label: str | None,
-    warn_of_problems: bool,
-    estimates_duration: bool,
-) -> list[Callback]:
-    """Return the callbacks that report on a run while it trains.
-
-    Args:
-        settings: Settings of the run.
-        progress_label: Name of the run in the progress display; None shows no progress.
-        warn_of_problems: Whether to warn of a diverging loss and of clients that never reply.
-        estimates_duration: Whether to print the estimated duration of a long run.
-    """
-    monitors: list[Callback] = []
-    if warn_of_problems:
-        monitors += create_progress_checks(settings.guard.loss)
-    if progress_label is not None:
-        # rich takes 50 ms to import.
-        from fedlocal.runs.callbacks.progress_bar import create_progress_display
-
-        monitors.append(create_progress_display(progress_label))
-    has_known_length = settings.max_steps is None and find_budget(settings.goal) is None
-    if estimates_duration and has_known_length:
-        monitors.append(DurationEstimator(settings.evaluate))
-    return monitors
-
-
-def _create_checkpoint_callbacks(
-    trainer: Trainer, folder: Path | None, schedule: Checkpointing, pending_signals: Sequence[int]
-) -> list[Callback]:
-    """Return the callbacks that save checkpoints and stop the run on an OS signal, in that order.
-
-    `pending_signals` is the list to which the signal handler appends. Without a `folder` or any
-    round, this process writes no checkpoints.
-    """
-    if isinstance(trainer, RankTrainer):
-        rank_checkpoints = RankCheckpoints(trainer, folder, schedule, pending_signals)
-        return [rank_checkpoints, StopAtSignal(rank_checkpoints.signals, folder)]
-    if folder is None or trainer.settings.rounds == 0:
-        return [StopAtSignal(pending_signals)]
-    checkpoints = Checkpoints(folder / CHECKPOINT, schedule, trainer, pending_signals)
-    return [checkpoints, StopAtSignal(pending_signals, folder)]
-
-
-def has_ended_with_budget(run: Snapshot) -> bool:
-    """Return whether this is the last round of a run with a cost budget.
-
-    If such a run has scheduled checkpoints, it saves one now, because the budget may end it before
-    the first of them.
-    """
-    has_budget = find_budget(run.trainer.settings.goal) is not None
-    return has_budget and run.is_finished and not run.divergence
-
-
-class CheckpointTimer:
-    """Decides when a checkpoint is due: by its round, or after ten minutes without one."""
-
-    def __init__(self, schedule: Checkpointing) -> None:
-        self._schedule = schedule
-        self._last = monotonic()
-
-    def is_due(self, round_index: int) -> bool:
-        """Return whether a checkpoint is due after this round. An interval of 0 saves none."""
-        is_late = monotonic() - self._last >= MAX_SECONDS_WITHOUT_CHECKPOINT
-        return self._schedule.due(round_index) or (is_late and bool(self._schedule.every))
-
-    def restart(self) -> None:
-        """Count the time from now, when a checkpoint has been written."""
-        self._last = monotonic()
 
 
 class Checkpoints(Callback):
     """Callback that saves a checkpoint on schedule, and when an OS signal interrupts the run."""
 
     def __init__(
-        self,
-        folder: Path,
-        schedule: Checkpointing,
-        trainer: Trainer,
-        held: Sequence[int] = (),
+        self, folder: Path, schedule: Checkpointing, trainer: Trainer, held: Sequence[int] = ()
     ) -> None:
-        """Save to `folder`.
-
-        Args:
-            folder: Folder of the checkpoint.
-            schedule: Rounds at which a checkpoint is due.
-            trainer: The trainer of the run.
-            held: The list to which `defer_signals` appends each OS signal that arrives.
-        """
+        """Save to the checkpoint's `folder`; `held` is the list that `defer_signals` fills."""
         self._folder = folder
         self._schedule = schedule
-        self._timer = CheckpointTimer(schedule)
+        self._timer = _CheckpointTimer(schedule)
         self._journal = Journal()
         self._trainer = trainer
         self._pending_signals = held
 
     def on_round(self, run: Snapshot) -> None:
-        saves_end = bool(self._schedule.every) and has_ended_with_budget(run)
+        saves_end = bool(self._schedule.every) and _has_ended_with_budget(run)
         if self._pending_signals or self._timer.is_due(run.round) or saves_end:
             self.save(run)
 
@@ -257,7 +192,7 @@ class RankCheckpoints(Callback):
         self._has_folder = flags.add(lambda: has_folder)
         self._has_schedule = flags.add(lambda: has_folder and bool(schedule.every))
         # Only rank 0 reads its time, and the flag carries its decision to the others.
-        self._timer = CheckpointTimer(schedule)
+        self._timer = _CheckpointTimer(schedule)
         self._is_due = flags.add(lambda: has_folder and self._timer.is_due(self._next_round))
 
     def on_start(self, run: Snapshot) -> None:
@@ -267,7 +202,7 @@ class RankCheckpoints(Callback):
         """Save a checkpoint if one is due, or if any rank had a signal."""
         self._next_round = run.round + 1
         signal = self._get_signal()
-        saves_end = self._has_schedule() and has_ended_with_budget(run)
+        saves_end = self._has_schedule() and _has_ended_with_budget(run)
         if self._is_due() or saves_end or signal:
             self.save(run)
         if signal:
@@ -279,3 +214,30 @@ class RankCheckpoints(Callback):
             checkpoint_folder = None if self._folder is None else self._folder / CHECKPOINT
             self._trainer.save(run.compact_progress, checkpoint_folder)
             self._timer.restart()
+
+
+class _CheckpointTimer:
+    """Decides when a checkpoint is due: by its round, or after ten minutes without one."""
+
+    def __init__(self, schedule: Checkpointing) -> None:
+        self._schedule = schedule
+        self._last = monotonic()
+
+    def is_due(self, round_index: int) -> bool:
+        """Return whether a checkpoint is due after this round. An interval of 0 saves none."""
+        is_late = monotonic() - self._last >= MAX_SECONDS_WITHOUT_CHECKPOINT
+        return self._schedule.due(round_index) or (is_late and bool(self._schedule.every))
+
+    def restart(self) -> None:
+        """Count the time from now, when a checkpoint has been written."""
+        self._last = monotonic()
+
+
+def _has_ended_with_budget(run: Snapshot) -> bool:
+    """Return whether this is the last round of a run with a cost budget.
+
+    If such a run has scheduled checkpoints, it saves one now, because the budget may end it before
+    the first of them.
+    """
+    has_budget = find_budget(run.trainer.settings.goal) is not None
+    return has_budget and run.is_finished and not run.divergence

@@ -38,16 +38,19 @@ def run_rounds(
 ) -> None:
     """Advance a run to its last round.
 
-    Args:
-        run: The run. After each round, `run.progress` has the new state, metrics and best round.
-        after_round: Called with the progress after each round.
-        free_old_states: Whether a round may free the clients' previous states to save memory.
+    After each round, `run.progress` has the new state, metrics and best round, and `after_round` is
+    called with it. With `free_old_states`, a round may free the clients' previous states.
     """
     settings = run.trainer.settings
     if settings.rounds == 0:
-        _append_metrics(
-            run.trainer, run.progress.history, _score_initial_model(run), run.progress.state
-        )
+        # A run without training has a single row, as that of round 0.
+        began = perf_counter()
+        scores = run.trainer.evaluate(run.progress.state)
+        counts = {"round": 0, "local_steps": 0, "period": 0, "lr": None, "answered": 0}
+        costs = {"uplink_bytes": 0, "downlink_bytes": 0, "sim_seconds": 0.0}
+        row = counts | {"local_loss": None} | scores | costs
+        row["wall_seconds"] = perf_counter() - began
+        _append_metrics(run.trainer, run.progress.history, row, run.progress.state)
         after_round(run.progress)
     while not is_finished(settings, run.progress):
         state, row, record, executor = run.trainer.step(run.progress, free_old_states)
@@ -60,15 +63,6 @@ def run_rounds(
             release_freed_memory()
     if settings.model_nbytes > LARGEST_BLOCK_BYTES:
         release_freed_memory()
-
-
-def _score_initial_model(run: ActiveRun) -> Row:
-    """Return the only row of a run without training, as that of round 0."""
-    began = perf_counter()
-    scores = run.trainer.evaluate(run.progress.state)
-    counts = {"round": 0, "local_steps": 0, "period": 0, "lr": None, "answered": 0}
-    costs = {"uplink_bytes": 0, "downlink_bytes": 0, "sim_seconds": 0.0}
-    return counts | {"local_loss": None} | scores | costs | {"wall_seconds": perf_counter() - began}
 
 
 def _append_metrics(trainer: Trainer, history: list[Row], row: Row, state: State) -> None:
@@ -91,8 +85,48 @@ def _append_metrics(trainer: Trainer, history: list[Row], row: Row, state: State
     watched = {settings.goal.column: "goal.metric"}
     if settings.keep_best is not None:
         watched[settings.keep_best.column] = "checkpoint.best"
-    drop_placeholder_columns(history, settings.metrics, watched)
+    _drop_placeholder_columns(history, settings.metrics, watched)
     backfill_new_columns(history)
+
+
+def backfill_new_columns(history: list[Row]) -> None:
+    """Add the columns that first appear in the last row to the earlier rows, as empty cells."""
+    if new_columns := [column for column in history[-1] if column not in history[0]]:
+        for row in history[:-1]:
+            row.update({column: row.get(column) for column in new_columns})
+
+
+def _drop_placeholder_columns(
+    history: list[Row], metrics: CustomMetrics, watched: Mapping[str, str]
+) -> None:
+    """Remove the empty columns of each metric that has turned out to return a dict.
+
+    A strategy's rows have a metric's columns before the metric has been called.
+
+    `watched` gives the setting, such as `goal.metric`, that reads each monitored column.
+
+    Raises:
+        ValueError: A setting reads such a column.
+    """
+    if not metrics.user_names:
+        return
+    scores = {column: split_score_column(column).score for column in history[-1]}
+    sources = {score: metrics.find_source(score) for score in {*scores.values()}}
+    keyed = {name for score, name in sources.items() if score != name} & {*metrics.user_names}
+    for column, score in scores.items():
+        if score not in keyed:
+            continue
+        rows = history if column in history[0] else history[-1:]
+        if any(row.get(column) is not None for row in rows):
+            continue
+        if column in watched:
+            entries = [key for key, one in scores.items() if one != sources[one] == score]
+            raise ValueError(
+                f"{watched[column]}={column} has no value, since the metric {score} returns a"
+                f" dict; use one of {', '.join(entries)}"
+            )
+        for row in rows:
+            row.pop(column, None)
 
 
 def _choose_best_round(
@@ -101,12 +135,6 @@ def _choose_best_round(
     """Return the better one of the best round so far and the one that has just finished.
 
     On a tie the earlier round is kept. A round without a finite value is never the best.
-
-    Args:
-        criterion: The metric to compare and its direction; None if the best round is not tracked.
-        best: The best round so far, if there is one.
-        state: State after the new round.
-        row: Metrics of the new round.
     """
     if criterion is None:
         return best
@@ -188,10 +216,8 @@ class Trainer(ABC):
     def step(self, progress: Progress, release: bool) -> TrainerRoundOutput:
         """Compute the round after `progress.state`.
 
-        Args:
-            progress: Progress so far.
-            release: Whether the round may free the clients' earlier states, also if it fails.
-                The state of `progress.best` must stay intact.
+        With `release`, the round may free the clients' earlier states, also if it fails. The state
+        of `progress.best` must stay intact.
         """
 
     @abstractmethod
@@ -229,54 +255,7 @@ class ActiveRun:
 
     `progress` is replaced after each round. Callers hold this object instead of a `Progress`, so
     that the states of earlier rounds can be freed.
-
-    Attributes:
-        trainer: The trainer.
-        progress: Progress after the last completed round.
     """
 
     trainer: Trainer
     progress: Progress
-
-
-def backfill_new_columns(history: list[Row]) -> None:
-    """Add the columns that first appear in the last row to the earlier rows, as empty cells."""
-    if new_columns := [column for column in history[-1] if column not in history[0]]:
-        for row in history[:-1]:
-            row.update({column: row.get(column) for column in new_columns})
-
-
-def drop_placeholder_columns(
-    history: list[Row], metrics: CustomMetrics, watched: Mapping[str, str]
-) -> None:
-    """Remove the empty columns of each metric that has turned out to return a dict.
-
-    A strategy's rows have a metric's columns before the metric has been called.
-
-    Args:
-        history: The rows, of which the last is new.
-        metrics: The run's metrics.
-        watched: The setting, such as `goal.metric`, that reads each monitored column.
-
-    Raises:
-        ValueError: A setting reads such a column.
-    """
-    if not metrics.user_names:
-        return
-    scores = {column: split_score_column(column).score for column in history[-1]}
-    sources = {score: metrics.find_source(score) for score in {*scores.values()}}
-    keyed = {name for score, name in sources.items() if score != name} & {*metrics.user_names}
-    for column, score in scores.items():
-        if score not in keyed:
-            continue
-        rows = history if column in history[0] else history[-1:]
-        if any(row.get(column) is not None for row in rows):
-            continue
-        if column in watched:
-            entries = [key for key, one in scores.items() if one != sources[one] == score]
-            raise ValueError(
-                f"{watched[column]}={column} has no value, since the metric {score} returns a"
-                f" dict; use one of {', '.join(entries)}"
-            )
-        for row in rows:
-            row.pop(column, None)

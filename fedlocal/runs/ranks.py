@@ -126,12 +126,9 @@ def broadcast_run_start(
 ) -> None:
     """On rank 0, send the run's state to the other ranks, and make `run` distributed in place.
 
-    Args:
-        run: The run at its start or at its checkpoint; None if it is finished.
-        callbacks: The user's callbacks on this rank.
-        result_on_all_ranks: Whether every rank returns a `Result`; otherwise rank 0 writes its
-            files.
-        sends_state: Whether to send the state; otherwise each rank creates the initial state.
+    `run` is at its start or at its checkpoint, or None if it is finished. `callbacks` are the
+    user's on this rank. Without `result_on_all_ranks`, only rank 0 has a result, and writes its
+    files. Without `sends_state`, each rank creates the initial state.
     """
     if run is None:
         broadcast_from_rank_zero(_StartMessage(is_finished=True))
@@ -155,11 +152,7 @@ def receive_run_start(
 ) -> ActiveRun | None:
     """On a rank other than 0, wait for rank 0 to start the run, and return this rank's run.
 
-    Args:
-        sim: The simulation as this rank has built it.
-        callbacks: The user's callbacks on this rank.
-        result_on_all_ranks: Whether every rank returns a `Result`; otherwise rank 0 writes its
-            files.
+    `sim` is the run as this rank has built it; see `broadcast_run_start` for the other arguments.
 
     Returns:
         The run at the same round as on rank 0; None if the run is already finished.
@@ -224,11 +217,7 @@ def _warn_of_understated_traffic(
 
     The ranks then really send more bytes, or wait longer, than the run's metrics report.
 
-    Args:
-        sim: The run.
-        ranks: The process group.
-        callback_names: Names of the callbacks that may read the states of all clients.
-        has_client_states: Whether the clients keep state between rounds.
+    `callback_names` names the callbacks that may read the states of all clients.
     """
     if not isinstance(sim.runner, DistributedRunner):
         log.warning("every rank trains all clients, because they share a component's attributes")
@@ -331,8 +320,9 @@ class RankTrainer(SlotTrainer):
         if may_refuse and any(self.ranks.start_max([len(own_refusals)])()):
             self.refusals = [*chain.from_iterable(all_gather_values(own_refusals))]
             raise DeviationRefused(self.refusals[0])
-        if self._may_have_fine_tuned(state):
-            # These steps come after the flags were sent, and can stop the tracing too.
+        can_fine_tune = self.sim.evaluate.fine_tune_steps or self.sim.strategy.companion is not None
+        if can_fine_tune and self._may_be_evaluated(state):
+            # An evaluation's steps come after the flags were sent, and can stop the tracing too.
             self.flags.receive(self.ranks)
         state = add_exchanged_bytes(state, SENT_BYTES.pop())
         # All ranks stop tracing together, since only the state of rank 0 is stored.
@@ -413,12 +403,6 @@ class RankTrainer(SlotTrainer):
         assert self.running_sim is not None, "flags are read in a round"
         return self.running_sim.tracing.reason != self._shared_eager_reason
 
-    def _may_have_fine_tuned(self, state: RunState) -> bool:
-        """Return whether the round that ended in `state` may have trained in its evaluation."""
-        sim = self.sim
-        can_train = sim.evaluate.fine_tune_steps or sim.strategy.companion is not None
-        return bool(can_train) and self._may_be_evaluated(state)
-
     def _may_be_evaluated(self, state: RunState) -> bool:
         """Return whether any rank may evaluate this state; all ranks get the same answer."""
         return self._has_unequal_evaluations or self.settings.is_evaluated(state)
@@ -469,11 +453,8 @@ def _gather_client_states(
 ) -> Progress:
     """Return the progress with the client states of all ranks, gathered on rank `target_rank`.
 
-    Args:
-        progress: This rank's progress, which may hold only its own clients' states.
-        target_rank: The receiving rank; None for all ranks. Other ranks keep their partial states.
-        offload_file: Temporary storage on disk for large received states.
-        stay_mapped: Whether to mark those states as offloaded, so that they stay memory-mapped.
+    None gathers them on all ranks; other ranks keep their partial states. Large received states go
+    to `offload_file`, and `stay_mapped` marks them as offloaded, so that they stay memory-mapped.
     """
 
     def collect(table: ClientTable) -> ClientTable:

@@ -44,6 +44,11 @@ from fedlocal.utils.machine.memory import retain_freed_memory
 EXECUTOR = "clients run the method's hooks, one after another"
 
 
+def create_trainer(sim: AnySimulation) -> MethodTrainer | SlotTrainer:
+    """Return a `MethodTrainer` for a `Method`'s simulation, or else a `SlotTrainer`."""
+    return MethodTrainer(sim) if isinstance(sim, MethodSimulation) else SlotTrainer(sim)
+
+
 class SlotTrainer(Trainer):
     """Trainer that computes the rounds of a `Strategy`.
 
@@ -84,16 +89,12 @@ class SlotTrainer(Trainer):
             else:
                 progress = expand_deduplicated_tensors(progress)
         state, row, record = self.run_round(self.running_sim, progress, release)
-        return TrainerRoundOutput(state, row, record, self._describe_executor(state))
-
-    def _describe_executor(self, state: RunState) -> str:
-        """Describe how the clients were trained, including why their steps were not traced."""
-        description = self.runner.about
+        executor = self.runner.about
         eager_reason = get_eager_fallback_reason(state)
-        if eager_reason in description:
-            return description
-        # The steps ran in a batch of several runs, or on Flower's nodes.
-        return f"{description}; local steps run eagerly, as {eager_reason}".removeprefix("; ")
+        if eager_reason not in executor:
+            # The steps ran in a batch of several runs, or on Flower's nodes.
+            executor = f"{executor}; local steps run eagerly, as {eager_reason}".removeprefix("; ")
+        return TrainerRoundOutput(state, row, record, executor)
 
     def run_round(
         self, sim: Simulation, progress: Progress, release: bool
@@ -151,11 +152,8 @@ def run_to_completion(
 ) -> Progress:
     """Run a simulation's remaining rounds without writing files, and return the final progress.
 
-    Args:
-        sim: The run.
-        progress: The state and metrics to continue from.
-        after_round: Called with the progress after each round.
-        release: Whether a round may free the clients' previous states to save memory.
+    `after_round` is called with the progress after each round. With `release`, a round may free the
+    clients' previous states to save memory.
     """
     active = ActiveRun(SlotTrainer(sim), progress)
     # The first state would stay in memory until the end.
@@ -194,7 +192,10 @@ class MethodTrainer(Trainer):
     def begin(self, stored: Progress | None = None) -> ActiveRun:
         if stored is not None and isinstance(state := stored.state, MethodState):
             if state.round_index < self.sim.rounds:
-                _check_stored_states_complete(state)
+                client_states = state.clients if type(state.clients) is tuple else ()
+                for packed in (state.server, *client_states):
+                    if isinstance(packed, Packed):
+                        check_state_complete(packed)
         return super().begin(stored)
 
     def step(self, progress: Progress, release: bool) -> TrainerRoundOutput:
@@ -242,35 +243,16 @@ class MethodTrainer(Trainer):
             row.setdefault(TOKENS, int(previous_row.get(TOKENS) or 0) + tokens)
         # A column stays in the rounds in which no hook fills it.
         row = dict.fromkeys(previous_row) | row
-        for setting, column in self._list_watched_columns().items():
+        watched = dict[str, str]()
+        if self.sim.goal.is_set or self.sim.goal.column != "test_accuracy":
+            watched["goal.metric"] = self.sim.goal.column
+        if self.sim.keep_best is not None:
+            watched["checkpoint.best"] = self.sim.keep_best.column
+        for setting, column in watched.items():
             if self.settings.is_evaluated(state) and not state.divergence:
                 _check_metric_was_reported(self.sim, setting, column, [*history, row])
             row.setdefault(column, None)
         return row
-
-    def _list_watched_columns(self) -> dict[str, str]:
-        """Return the metric columns for early stopping and for the best round, by setting name."""
-        goal = self.sim.goal
-        best = self.sim.keep_best
-        columns = dict[str, str]()
-        if goal.is_set or goal.column != "test_accuracy":
-            columns["goal.metric"] = goal.column
-        if best is not None:
-            columns["checkpoint.best"] = best.column
-        return columns
-
-
-def create_trainer(sim: AnySimulation) -> MethodTrainer | SlotTrainer:
-    """Return a `MethodTrainer` for a `Method`'s simulation, or else a `SlotTrainer`."""
-    return MethodTrainer(sim) if isinstance(sim, MethodSimulation) else SlotTrainer(sim)
-
-
-def _check_stored_states_complete(state: MethodState) -> None:
-    """Raise an error if a checkpoint lacks a part of the server's or a local client's state."""
-    client_states = state.clients if type(state.clients) is tuple else ()
-    for stored in (state.server, *client_states):
-        if isinstance(stored, Packed):
-            check_state_complete(stored)
 
 
 @cache

@@ -1,4 +1,8 @@
-"""Write and read the warnings in a run's folder."""
+"""Write and read the warnings in a run's folder.
+
+Warnings are passed as a mapping from their text to the name of their category. With `owner_only`,
+only the owner may read the file.
+"""
 
 import json
 import os
@@ -20,11 +24,7 @@ def start_saving_warnings(folder: Path, owner_only: bool, keep_existing: bool) -
 
     The file is written now and again after each new warning, because the run may be killed.
 
-    Args:
-        folder: Output folder of the run.
-        owner_only: Whether only the owner may read the file.
-        keep_existing: Whether to keep the warnings that the file already holds, as a resumed run
-            does. Otherwise they are discarded.
+    With `keep_existing`, as in a resumed run, it keeps the warnings that it already holds.
     """
     collected = get_warning_log()
     earlier = read_warnings(folder) if keep_existing else {}
@@ -37,27 +37,15 @@ def start_saving_warnings(folder: Path, owner_only: bool, keep_existing: bool) -
         write_warnings(folder, collected.messages, owner_only)
 
 
-def _try_write_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) -> None:
-    """Overwrite the folder's `warnings.json`, and silently ignore any OSError.
-
-    Args:
-        folder: Output folder of the run.
-        messages: Mapping from the text of each warning to the name of its category.
-        is_private: Whether only the owner may read the file.
-    """
+def _try_write_warnings(folder: Path, messages: Mapping[str, str], owner_only: bool) -> None:
+    """Overwrite the folder's `warnings.json`, and silently ignore any OSError."""
     # Code that warns expects no error. The run's next file reports a full disk.
     with suppress(OSError):
-        write_warnings(folder, messages, is_private)
+        write_warnings(folder, messages, owner_only)
 
 
 def write_warnings(folder: Path, messages: Mapping[str, str], owner_only: bool) -> None:
-    """Overwrite the folder's `warnings.json`, or delete the file if `messages` is empty.
-
-    Args:
-        folder: Output folder of the run.
-        messages: Mapping from the text of each warning to the name of its category.
-        owner_only: Whether only the owner may read the file.
-    """
+    """Overwrite the folder's `warnings.json`, or delete the file if `messages` is empty."""
     path = folder / WARNINGS
     if messages:
         general = {
@@ -101,11 +89,6 @@ def append_warnings(folder: Path, messages: Mapping[str, str], owner_only: bool)
     """Add warnings to the folder's `warnings.json`, which another process may have written.
 
     An OSError while writing the file is silently ignored.
-
-    Args:
-        folder: Output folder of the run.
-        messages: Mapping from the text of each warning to the name of its category.
-        owner_only: Whether only the owner may read the file.
     """
     stored = WarningLog(read_warnings(folder))
     stored.on_change = partial(_try_write_warnings, folder, stored.messages, owner_only)

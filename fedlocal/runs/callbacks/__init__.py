@@ -2,7 +2,6 @@
 
 from fedlocal.runs.callbacks.base import (
     Callback,
-    Callbacks,
     MetricsFile,
     OnRound,
     Snapshot,
@@ -10,12 +9,4 @@ from fedlocal.runs.callbacks.base import (
     check_callbacks,
 )
 
-__all__ = [
-    "Callback",
-    "Callbacks",
-    "MetricsFile",
-    "OnRound",
-    "Snapshot",
-    "StopAtSignal",
-    "check_callbacks",
-]
+__all__ = ["Callback", "MetricsFile", "OnRound", "Snapshot", "StopAtSignal", "check_callbacks"]

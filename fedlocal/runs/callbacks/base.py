@@ -1,4 +1,4 @@
-"""The base class of callbacks, and the snapshot of the run that they receive."""
+"""The base class of callbacks, their snapshot of the run, their dispatch, and simple callbacks."""
 
 import csv
 from abc import ABC, abstractmethod
@@ -136,6 +136,67 @@ class OnRound(Callback):
         self._function(run.row)
 
 
+class MetricsFile(Callback):
+    """Callback that writes each round's metrics to a CSV file; undefined values are empty cells."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._file: TextIO | None = None
+        self._writer: csv.DictWriter[str] | None = None
+
+    def __enter__(self) -> MetricsFile:
+        self._file = self._path.open("w", newline="", encoding="utf-8")
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        if self._file is not None:
+            self._file.close()
+
+    def on_start(self, run: Snapshot) -> None:
+        """Open the file, and write the rows of the rounds that a resumed run has completed."""
+        self.__enter__()
+        for row in run.history:
+            self.log(row)
+
+    def on_round(self, run: Snapshot) -> None:
+        row = run.row
+        if self._writer is None or row.keys() <= {*self._writer.fieldnames}:
+            self.log(row)
+            return
+        # A hook of a `fedlocal.Method` has added a column, so the header changes.
+        self.on_end(run)
+        self._writer = None
+        self.on_start(run)
+
+    def on_end(self, run: Snapshot) -> None:
+        """Close the file."""
+        self.__exit__()
+
+    def log(self, row: dict[str, Any]) -> None:
+        """Append one round's metrics. The keys of the first row become the header."""
+        assert self._file is not None, "use this as a context manager"
+        if self._writer is None:
+            self._writer = csv.DictWriter(self._file, fieldnames=list(row))
+            self._writer.writeheader()
+        self._writer.writerow(row)
+        self._file.flush()
+
+
+class StopAtSignal(Callback):
+    """Callback that ends a run after the round in which an OS signal, such as Ctrl-C, arrived."""
+
+    def __init__(self, held: Sequence[int], folder: Path | None = None) -> None:
+        """Watch `held`, the list that `defer_signals` fills; `folder` is the run's folder."""
+        self._pending_signals = held
+        self._folder = folder
+
+    def on_round(self, run: Snapshot) -> None:
+        """Raise Interrupted if there was a signal."""
+        if self._pending_signals:
+            place = f"after round {run.round} of {run.rounds}"
+            raise Interrupted(place, self._folder, self._pending_signals[0])
+
+
 class Callbacks:
     """Dispatches the events of one run to its callbacks.
 
@@ -229,64 +290,3 @@ def _warn_of_misspelled_hooks(callback_class: type) -> None:
 def _get_hook_or_noop(callback: Any, name: str) -> Callable[[Snapshot], None]:
     """Return a callback's method with this name, or a no-op if the callback lacks it."""
     return getattr(callback, name, None) or getattr(Callback(), name)
-
-
-class MetricsFile(Callback):
-    """Callback that writes each round's metrics to a CSV file; undefined values are empty cells."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._file: TextIO | None = None
-        self._writer: csv.DictWriter[str] | None = None
-
-    def __enter__(self) -> MetricsFile:
-        self._file = self._path.open("w", newline="", encoding="utf-8")
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        if self._file is not None:
-            self._file.close()
-
-    def on_start(self, run: Snapshot) -> None:
-        """Open the file, and write the rows of the rounds that a resumed run has completed."""
-        self.__enter__()
-        for row in run.history:
-            self.log(row)
-
-    def on_round(self, run: Snapshot) -> None:
-        row = run.row
-        if self._writer is None or row.keys() <= {*self._writer.fieldnames}:
-            self.log(row)
-            return
-        # A hook of a `fedlocal.Method` has added a column, so the header changes.
-        self.on_end(run)
-        self._writer = None
-        self.on_start(run)
-
-    def on_end(self, run: Snapshot) -> None:
-        """Close the file."""
-        self.__exit__()
-
-    def log(self, row: dict[str, Any]) -> None:
-        """Append one round's metrics. The keys of the first row become the header."""
-        assert self._file is not None, "use this as a context manager"
-        if self._writer is None:
-            self._writer = csv.DictWriter(self._file, fieldnames=list(row))
-            self._writer.writeheader()
-        self._writer.writerow(row)
-        self._file.flush()
-
-
-class StopAtSignal(Callback):
-    """Callback that ends a run after the round in which an OS signal, such as Ctrl-C, arrived."""
-
-    def __init__(self, held: Sequence[int], folder: Path | None = None) -> None:
-        """Watch `held`, the list that `defer_signals` fills; `folder` is the run's folder."""
-        self._pending_signals = held
-        self._folder = folder
-
-    def on_round(self, run: Snapshot) -> None:
-        """Raise Interrupted if there was a signal."""
-        if self._pending_signals:
-            place = f"after round {run.round} of {run.rounds}"
-            raise Interrupted(place, self._folder, self._pending_signals[0])

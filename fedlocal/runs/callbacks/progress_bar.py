@@ -1,9 +1,4 @@
-"""Callbacks that show a run's progress: as a bar or log lines, and as the rows of metrics.csv.
-
-Write metrics.csv, one row as soon as each round ends.
-
-`rounds/metrics.py` computes its columns.
-"""
+"""Callbacks that show a run's progress: as a bar, as log lines, or as a line in a notebook."""
 
 from threading import Timer
 from time import monotonic
@@ -87,16 +82,9 @@ class ProgressBar(Callback):
 
     def on_start(self, run: Snapshot) -> None:
         self._bar.start()
-        self._update_bar(run)
+        self.on_round(run)
 
     def on_round(self, run: Snapshot) -> None:
-        self._update_bar(run)
-
-    def on_end(self, run: Snapshot) -> None:
-        self._bar.stop()
-
-    def _update_bar(self, run: Snapshot) -> None:
-        """Update the bar with the number and the metrics of the last round."""
         if not self._bar.disable:
             metrics = (
                 f"{format_round_metrics(run.row, short=True)}  {format_round_speed(run.row)}"
@@ -104,6 +92,9 @@ class ProgressBar(Callback):
                 else ""
             )
             self._bar.update(self._task, completed=run.round, total=run.rounds, metrics=metrics)
+
+    def on_end(self, run: Snapshot) -> None:
+        self._bar.stop()
 
 
 class ProgressLog(Callback):

@@ -27,6 +27,22 @@ MAX_EVALUATION_WAIT_SECONDS = 60.0
 TIME_UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
 
 
+def create_progress_checks(max_loss_factor: float) -> list[Callback]:
+    """Return all callbacks that warn about a run's progress.
+
+    `max_loss_factor` is the factor by which a loss may grow without a warning (`Guard.loss`).
+    """
+    return [
+        StabilityCheck(),
+        BestRoundCheck(),
+        LossDivergenceCheck(max_loss_factor),
+        PersonalDivergenceCheck(max_loss_factor),
+        NoReplyCheck(),
+        UnreachedMaxStepsCheck(),
+        ShortReplayCheck(),
+    ]
+
+
 class StabilityCheck(Callback):
     """Callback that reports a strategy's drift rate and unstable links before the first round."""
 
@@ -204,22 +220,6 @@ def warn_if_under_or_over_budget(budget: CostBudget, history: list[Row]) -> None
         )
 
 
-def create_progress_checks(max_loss_factor: float) -> list[Callback]:
-    """Return all callbacks that warn about a run's progress.
-
-    `max_loss_factor` is the factor by which a loss may grow without a warning (`Guard.loss`).
-    """
-    return [
-        StabilityCheck(),
-        BestRoundCheck(),
-        LossDivergenceCheck(max_loss_factor),
-        PersonalDivergenceCheck(max_loss_factor),
-        NoReplyCheck(),
-        UnreachedMaxStepsCheck(),
-        ShortReplayCheck(),
-    ]
-
-
 class _RunTimings(NamedTuple):
     """A run's completed rounds, its wall-clock seconds, and how many of these went to evaluation.
 
@@ -236,9 +236,6 @@ class DurationEstimator(Callback):
 
     Rounds with and without an evaluation are timed separately. The first round of a process is left
     out, since it prepares the others.
-
-    Attributes:
-        schedule: The rounds that are evaluated.
     """
 
     def __init__(self, schedule: Evaluate) -> None:
@@ -257,9 +254,9 @@ class DurationEstimator(Callback):
         if self._start_times is None or self._first_round_times is None:
             self._first_round_times = times
             return
-        seconds = _subtract_evaluation_time(times) - _subtract_evaluation_time(
-            self._first_round_times
-        )
+        first = self._first_round_times
+        seconds = times.wall_seconds - times.evaluation_seconds
+        seconds -= first.wall_seconds - first.evaluation_seconds
         evaluations = self._count_evaluations(run, self._start_times.round_index, run.round)
         # An evaluation may take longer than a round; one that comes late is not waited for.
         is_late = seconds >= MAX_EVALUATION_WAIT_SECONDS or run.round >= run.rounds / 10
@@ -267,7 +264,7 @@ class DurationEstimator(Callback):
             return
         self._has_estimate = True
         total = times.wall_seconds
-        seconds_per_round = seconds / (run.round - self._first_round_times.round_index)
+        seconds_per_round = seconds / (run.round - first.round_index)
         total += seconds_per_round * (run.rounds - run.round)
         if evaluations:
             seconds_per_evaluation = (
@@ -289,11 +286,6 @@ def _get_run_timings(run: Snapshot) -> _RunTimings:
     """Return a snapshot's completed rounds, total wall-clock seconds and evaluation seconds."""
     state = run.compact_progress.state
     return _RunTimings(state.round_index, state.wall_seconds, state.evaluation_seconds)
-
-
-def _subtract_evaluation_time(times: _RunTimings) -> float:
-    """Return the wall-clock seconds that were not spent on evaluations."""
-    return times.wall_seconds - times.evaluation_seconds
 
 
 def format_rounded_duration(seconds: float) -> str:

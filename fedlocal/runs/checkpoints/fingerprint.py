@@ -70,23 +70,13 @@ class Identity(NamedTuple):
 
     def difference(self, other: Identity) -> str:
         """Name what differs in the other run, the settings or the data; "" if neither does."""
-        if self.run != other.run and _can_compare_run_digests(self.version, other.version):
-            return SETTINGS_DIFFERENCE
+        if self.run != other.run:
+            # Another version may hash the same settings differently, so that a mismatch proves
+            # nothing. Uncommitted edits of the code do not count as another version.
+            is_same_release = strip_source_hash(self.version) == strip_source_hash(other.version)
+            if self.version == other.version or (is_same_release and list_uncommitted_sources()):
+                return SETTINGS_DIFFERENCE
         return "the data" if self.data and self.data != other.data else ""
-
-
-def _can_compare_run_digests(saved_version: str, current_version: str) -> bool:
-    """Return whether the settings digests (`Identity.run`) of two fedlocal versions are comparable.
-
-    Another version may hash the same settings differently, so a mismatch would prove nothing. The
-    digests count as comparable if the versions are identical, or if only their source digests
-    differ and the current code has uncommitted edits.
-    """
-    if saved_version == current_version:
-        return True
-    return strip_source_hash(saved_version) == strip_source_hash(current_version) and bool(
-        list_uncommitted_sources()
-    )
 
 
 def digest_data_and_partition(
@@ -94,12 +84,9 @@ def digest_data_and_partition(
 ) -> str:
     """Return a SHA-256 digest of the data arrays and of the assignment of examples to clients.
 
-    Args:
-        arrays: The data, beginning with the clients' inputs and targets.
-        clients: The partition of the examples.
-        use_file_fingerprints: Whether inputs and targets that are read lazily from token files are
-            represented by their fingerprints instead of their values. Hashing another partition
-            then needs no further pass over the files.
+    `arrays` begin with the clients' inputs and targets. If these are read lazily from token files,
+    `use_file_fingerprints` represents them by their fingerprints instead of their values. Hashing
+    another partition then needs no further pass over the files.
     """
     uses_scans = use_file_fingerprints and clients.here is None
     fingerprints = [*map(fingerprint_windows, arrays[:2])] if uses_scans else [None]

@@ -1,7 +1,8 @@
 """Find and digest the user's code behind the classes and functions of a run.
 
 A module counts as a whole. A script or notebook also holds the call with its number of rounds, so
-only its definitions count, with the variables that they read.
+only its definitions count, with the variables that they read. Of a variable, only the members count
+whose names the source mentions. Plain values are formatted equally in every process.
 """
 
 import re
@@ -59,10 +60,8 @@ def digest_user_code(
     There is one entry for each imported file, each function of a script or notebook, and each
     constant variable that is collected from the code.
 
-    Args:
-        definitions: Classes and functions that the run uses.
-        import_paths: Dotted import paths in the run's configuration.
-        user_packages: Top-level packages that count as the user's code even if they are installed.
+    `definitions` are the run's classes and functions, and `import_paths` the dotted paths in its
+    configuration. `user_packages` count as the user's code even if they are installed.
     """
     reader = _UserCodeCollector(user_packages)
     for definition in definitions:
@@ -115,7 +114,7 @@ class _UserCodeCollector:
             self.modules.add(value.__name__)
         else:
             self.collect_code(type(value))
-        for inner in list_wrapped_definitions(value):
+        for inner in _list_wrapped_definitions(value):
             self.collect_code(inner)
 
     def read_variables(self) -> None:
@@ -191,7 +190,12 @@ class _UserCodeCollector:
             owner = function.__qualname__.rpartition(".")[0].rpartition(".")[2]
             changed = {*list_mutated_names(trees)} - {"self"}
             self._mutated_names |= {re.sub(r"^(self|cls)\.", f"{owner}.", name) for name in changed}
-        variables = dict(_list_closure_variables(function))
+        code = function.__code__
+        variables = dict[str, Any]()
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            # A cell may be empty.
+            with suppress(ValueError):
+                variables[name] = cell.cell_contents
         if _is_script(module_name):
             digest = digest_syntax_trees(trees) if trees else UNKNOWN_DIGEST
             self.texts[f"{function.__qualname__} in the script"].add(digest)
@@ -202,7 +206,10 @@ class _UserCodeCollector:
         names = list_free_variables(trees) & variables.keys()
         self.variables += [(name, variables[name]) for name in names if not name.startswith("__")]
         if _is_script(module_name) or "<locals>" in function.__qualname__:
-            self.variables += _list_defaults(function)
+            # `inspect.signature` may fail on annotations that only a type checker can evaluate.
+            positional = reversed(code.co_varnames[: code.co_argcount])
+            self.variables += zip(positional, reversed(function.__defaults__ or ()), strict=False)
+            self.variables += (function.__kwdefaults__ or {}).items()
 
 
 def _unwrap_to_functions(member: Any) -> list[FunctionType]:
@@ -210,25 +217,9 @@ def _unwrap_to_functions(member: Any) -> list[FunctionType]:
     outer = [member] if isinstance(member, FunctionType) else []
     return outer + [
         function
-        for inner in list_wrapped_definitions(member)
+        for inner in _list_wrapped_definitions(member)
         for function in _unwrap_to_functions(inner)
     ]
-
-
-def _list_defaults(function: FunctionType) -> list[tuple[str, Any]]:
-    """Return the name and default value of each parameter that has a default."""
-    # `inspect.signature` may fail on annotations that only a type checker can evaluate.
-    names = function.__code__.co_varnames[: function.__code__.co_argcount]
-    positional = zip(reversed(names), reversed(function.__defaults__ or ()), strict=False)
-    return [*positional, *(function.__kwdefaults__ or {}).items()]
-
-
-def _list_closure_variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
-    """Yield the name and value of each variable in a function's closure."""
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        # A cell may be empty.
-        with suppress(ValueError):
-            yield name, cell.cell_contents
 
 
 def _is_script(module: str) -> bool:
@@ -250,7 +241,7 @@ def find_mentioned_names(*definitions: Any) -> set[str]:
         if id(value) in visited:
             continue
         visited[id(value)] = value
-        pending += list_wrapped_definitions(value)
+        pending += _list_wrapped_definitions(value)
         if isinstance(value, type) and is_user_module(get_module_name(value)):
             pending += [*value.__bases__, *vars(value).values()]
         elif isinstance(value, FunctionType) and is_user_module(get_module_name(value)):
@@ -278,7 +269,7 @@ def _list_used_module_members(value: Any, names_in_source: set[str], depth: int 
     ]
 
 
-def list_wrapped_definitions(value: Any) -> list[Any]:
+def _list_wrapped_definitions(value: Any) -> list[Any]:
     """Return the function that a method, property, `partial` or decorator wraps, in a list.
 
     For a bound method, the list starts with its object's class. It is empty for any other value.

@@ -1,6 +1,5 @@
 """List what determines the results of a prepared run, and create its record and its digest."""
 
-import hashlib
 from collections.abc import Collection, Sequence
 from dataclasses import fields
 from hashlib import sha256
@@ -34,12 +33,7 @@ from fedlocal.runs.checkpoints.fingerprint import (
     digest_data_and_partition,
 )
 from fedlocal.runs.record.code import digest_user_code, get_module_name
-from fedlocal.runs.record.record import (
-    ATTRIBUTE_PREFIX,
-    INITIAL_MODEL,
-    RunRecord,
-    digest_text,
-)
+from fedlocal.runs.record.record import ATTRIBUTE_PREFIX, INITIAL_MODEL, RunRecord, digest_text
 from fedlocal.runs.record.values import NetworkDescription, SettingsFlattener, get_full_name
 from fedlocal.slots.component import Component
 from fedlocal.utils.arrays import IntArray
@@ -47,14 +41,13 @@ from fedlocal.utils.source_code import get_version_with_source_hash
 from fedlocal.utils.user_code import get_top_level_package
 
 _model_digests = WeakKeyDictionary[AnySimulation, str]()
+_digests = WeakKeyDictionary[AnySimulation, str]()
 _EXTENSIONS = {
     "faults": Failures,
     "deadline": DeadlineCutoff,
     "guard": GuardExtension,
     "availability": AvailabilityFilter,
 }
-
-_digests = WeakKeyDictionary[AnySimulation, str]()
 
 
 def create_run_record(
@@ -66,19 +59,15 @@ def create_run_record(
 ) -> RunRecord:
     """Return the record of a run's settings, data, layers and code, before its first round.
 
-    Args:
-        sim: The run.
-        model_description: Description of the model as the user passed it.
-        import_paths: The dotted import paths that the run's configuration names.
-        strategy_import_path: The path among `import_paths` that creates the strategy.
-        include_costly_digests: Whether to include the expensive digests of weights, arrays and
-            examples.
+    `model_description` describes the model as the user passed it. `import_paths` are the dotted
+    paths that the configuration names, of which `strategy_import_path` creates the strategy. The
+    costly digests are those of weights, arrays and examples.
     """
     # The code must not depend on `reads_all`, since reports compare both kinds of record.
     reader = SettingsFlattener(reads_all=False)
-    settings = reader.read(get_settings_fixed_on_resume(sim))
+    settings = reader.read(_get_settings_fixed_on_resume(sim))
     if include_costly_digests:
-        settings = SettingsFlattener().read(get_settings_fixed_on_resume(sim)) | {
+        settings = SettingsFlattener().read(_get_settings_fixed_on_resume(sim)) | {
             INITIAL_MODEL: _digest_initial_model(sim)
         }
     # The packages that define the algorithm are the user's, even if they are installed.
@@ -103,10 +92,34 @@ def create_run_record(
     )
 
 
+def compute_run_identity(sim: AnySimulation) -> Identity:
+    """Return the digests of a run's settings and data."""
+    return Identity(
+        run=digest_settings_and_model(sim),
+        data=digest_run_data(sim),
+        threads=torch.get_num_threads(),
+        version=get_version_with_source_hash(),
+    )
+
+
+def update_data_digest(saved: Identity, sim: AnySimulation) -> Identity:
+    """Return a checkpoint's identity with its digest of the data in the present scheme."""
+    data = migrate_data_digest(
+        saved.data,
+        saved.version,
+        present=digest_run_data(sim),
+        is_lazy_method=isinstance(sim, MethodSimulation) and bool(sim.origin.lazy),
+        digest_all_windows=lambda: (
+            "" if isinstance(sim, MethodSimulation) else _digest_strategy_data(sim, False)
+        ),
+    )
+    return saved._replace(data=data)
+
+
 def digest_settings_and_model(sim: AnySimulation, model_digest: str = "") -> str:
     """Return one digest of a run's settings and its initial model, or else `model_digest`."""
     model_digest = model_digest or _digest_initial_model(sim)
-    settings = get_settings_fixed_on_resume(sim) | {INITIAL_MODEL: model_digest}
+    settings = _get_settings_fixed_on_resume(sim) | {INITIAL_MODEL: model_digest}
     if not isinstance(sim, MethodSimulation):
         settings["extensions"] = [one for one in sim.extensions if not isinstance(one, Diagnostics)]
     # Equal chunks may have different caps, so the digest of the data does not cover the cap.
@@ -132,7 +145,7 @@ def _digest_initial_model(sim: AnySimulation) -> str:
     return _model_digests[sim]
 
 
-def get_settings_fixed_on_resume(sim: AnySimulation) -> dict[str, Any]:
+def _get_settings_fixed_on_resume(sim: AnySimulation) -> dict[str, Any]:
     """Return the settings that a resumed run must keep, by name."""
     settings = get_local_training_settings(sim) | {
         "participation": sim.participation,
@@ -161,31 +174,6 @@ def get_local_training_settings(sim: AnySimulation) -> dict[str, Any]:
         "batch_order": sim.batch_order,
         "image_scaling": sim.clients.pixels,
     }
-
-
-def collect_initial_model_parts(sim: AnySimulation) -> dict[str, Any]:
-    """Return the initial model's trainable and frozen tensors and its structure, for hashing.
-
-    The keys are readable labels, such as "the initial weights".
-    """
-    if isinstance(sim, MethodSimulation):
-        model = sim.create_model(0) if sim.model is None else sim.model
-        tensors = model.state_dict(keep_vars=True)
-        state = {f"the tensor {name}": part for name, part in tensors.items()}
-        frozen = [name for name, part in model.named_parameters() if not part.requires_grad]
-        state["model.frozen"] = frozen
-    else:
-        model = sim.objective.model
-        local_parts = zip(
-            ("the personal parameters", "the buffers"), sim.initial_parts, strict=True
-        )
-        state = {
-            "the initial weights": sim.start,
-            **{f"the frozen tensor {name}": part for name, part in sim.objective.constants.items()},
-            **{name: part for name, part in local_parts if isinstance(part, Tensor)},
-            "the model's layers": [(part.names, part.shapes) for part in sim.objective.layout],
-        }
-    return state | {"model.frozen_dtype": bool(UpcastingForward.find_all(model))}
 
 
 def _get_strategy_local_settings(sim: Simulation) -> dict[str, Any]:
@@ -228,6 +216,31 @@ def _get_method_local_settings(sim: MethodSimulation) -> dict[str, Any]:
     }
 
 
+def collect_initial_model_parts(sim: AnySimulation) -> dict[str, Any]:
+    """Return the initial model's trainable and frozen tensors and its structure, for hashing.
+
+    The keys are readable labels, such as "the initial weights".
+    """
+    if isinstance(sim, MethodSimulation):
+        model = sim.create_model(0) if sim.model is None else sim.model
+        tensors = model.state_dict(keep_vars=True)
+        state = {f"the tensor {name}": part for name, part in tensors.items()}
+        frozen = [name for name, part in model.named_parameters() if not part.requires_grad]
+        state["model.frozen"] = frozen
+    else:
+        model = sim.objective.model
+        local_parts = zip(
+            ("the personal parameters", "the buffers"), sim.initial_parts, strict=True
+        )
+        state = {
+            "the initial weights": sim.start,
+            **{f"the frozen tensor {name}": part for name, part in sim.objective.constants.items()},
+            **{name: part for name, part in local_parts if isinstance(part, Tensor)},
+            "the model's layers": [(part.names, part.shapes) for part in sim.objective.layout],
+        }
+    return state | {"model.frozen_dtype": bool(UpcastingForward.find_all(model))}
+
+
 def digest_run_data(sim: AnySimulation) -> str:
     """Return the digest of a run's examples and their partition among the clients.
 
@@ -237,7 +250,7 @@ def digest_run_data(sim: AnySimulation) -> str:
         if isinstance(sim, MethodSimulation):
             _digests[sim] = _digest_method_data(sim)
         else:
-            _digests[sim] = digest_strategy_data(sim, use_token_fingerprints=True)
+            _digests[sim] = _digest_strategy_data(sim, use_token_fingerprints=True)
     return _digests[sim]
 
 
@@ -246,7 +259,7 @@ def compute_data_checksum(sim: Simulation) -> int:
     return compute_crc32(_list_data_arrays(sim), sim.clients)
 
 
-def digest_strategy_data(sim: Simulation, use_token_fingerprints: bool) -> str:
+def _digest_strategy_data(sim: Simulation, use_token_fingerprints: bool) -> str:
     """Return the digest of all datasets and of the client partition of a `Strategy`'s run.
 
     With `use_token_fingerprints`, token files enter through their known fingerprints, instead of by
@@ -295,7 +308,7 @@ def _digest_method_data(sim: MethodSimulation) -> str:
     )
     sizes = [len(dataset.rows) for dataset in sets.values()]
     split_digest = _digest_streamed_split(sim.clients, sizes)
-    return hashlib.sha256(repr(data).encode()).hexdigest() + split_digest
+    return sha256(repr(data).encode()).hexdigest() + split_digest
 
 
 def _digest_streamed_split(clients: Clients, other_sizes: Sequence[int]) -> str:
@@ -307,27 +320,3 @@ def _digest_streamed_split(clients: Clients, other_sizes: Sequence[int]) -> str:
         return ""
     arrays = [clients.y, np.array(other_sizes)]
     return f" {digest_data_and_partition(arrays, clients, use_file_fingerprints=False)}"
-
-
-def compute_run_identity(sim: AnySimulation) -> Identity:
-    """Return the digests of a run's settings and data."""
-    return Identity(
-        run=digest_settings_and_model(sim),
-        data=digest_run_data(sim),
-        threads=torch.get_num_threads(),
-        version=get_version_with_source_hash(),
-    )
-
-
-def update_data_digest(saved: Identity, sim: AnySimulation) -> Identity:
-    """Return a checkpoint's identity with its digest of the data in the present scheme."""
-    data = migrate_data_digest(
-        saved.data,
-        saved.version,
-        present=digest_run_data(sim),
-        is_lazy_method=isinstance(sim, MethodSimulation) and bool(sim.origin.lazy),
-        digest_all_windows=lambda: (
-            "" if isinstance(sim, MethodSimulation) else digest_strategy_data(sim, False)
-        ),
-    )
-    return saved._replace(data=data)

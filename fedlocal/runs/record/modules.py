@@ -1,4 +1,7 @@
-"""Find, parse and digest the user's modules and functions, without running any of them."""
+"""Find, parse and digest the user's modules and functions, without running any of them.
+
+A digest does not depend on comments, formatting or Python's version.
+"""
 
 import ast
 import inspect
@@ -46,7 +49,7 @@ def digest_user_source_files(
     digests = dict[str, str]()
     for module, file in find_user_modules(import_paths, user_packages).items():
         name = module.replace(".", "/") + ("/__init__.py" if file.stem == "__init__" else ".py")
-        digests[name] = _combine_digests_if_edited(module, file, read_module_source(file).digest)
+        digests[name] = _combine_digests_if_edited(module, file, _read_module_source(file).digest)
     return digests
 
 
@@ -55,10 +58,9 @@ def find_user_modules(
 ) -> dict[str, Path]:
     """Return the file of each of the user's modules that importing these dotted paths may run.
 
-    Args:
-        import_paths: Dotted paths of modules, or of objects in modules.
-        user_packages: Top-level packages that count as the user's code even if they are installed.
-        computed: The modules for which an import may stand whose whole name is computed.
+    A path names a module, or an object in a module. `user_packages` are top-level packages that
+    count as the user's code even if they are installed. An import whose whole name is computed may
+    stand for the modules in `computed`.
     """
     files = dict[str, Path]()
     pending = {*import_paths}
@@ -79,7 +81,7 @@ def find_user_modules(
 def list_absolute_imports(module: str, file: Path) -> Iterator[str]:
     """Yield the absolute dotted paths that a module's file imports."""
     package = module if file.stem == "__init__" else module.rpartition(".")[0]
-    for path in read_module_source(file).imports:
+    for path in _read_module_source(file).imports:
         with suppress(ImportError):
             yield path if path == WILDCARD_SUFFIX else resolve_name(path, package)
 
@@ -93,10 +95,7 @@ def list_file_edits(code: Mapping[str, str]) -> Edits:
 
 
 def _iter_user_submodules(package: str, user_packages: Collection[str]) -> Iterator[str]:
-    """Yield the dotted names of all modules under `package`, if it is the user's code.
-
-    `user_packages` names top-level packages that count as user code even if they are installed.
-    """
+    """Yield the dotted names of all modules under `package`, if it is the user's code."""
     top, *inner = package.split(".")
     spec = _find_non_core_module_spec(top)
     if spec is None:
@@ -126,10 +125,7 @@ def _find_non_core_module_spec(name: str) -> ModuleSpec | None:
 def _locate_user_modules(
     import_path: str, user_packages: Collection[str]
 ) -> Iterator[tuple[str, Path]]:
-    """Yield (module name, file) for each prefix of a dotted path that is a module of the user.
-
-    `user_packages` names top-level packages that count as user code even if they are installed.
-    """
+    """Yield (module name, file) for each prefix of a dotted path that is a module of the user."""
     module, *inner = import_path.split(".")
     spec = _find_non_core_module_spec(module)
     if spec is None:
@@ -158,7 +154,6 @@ def _is_file_with_exact_case(path: str) -> bool:
     On a case-insensitive file system, the class `Net` would otherwise be taken for `net.py`.
     """
     folder, name = os.path.split(path)
-    # A file system may ignore the case that distinguishes a class from its module.
     return os.path.isfile(path) and (name.islower() or name in os.listdir(folder))
 
 
@@ -187,7 +182,7 @@ class ModuleSource(NamedTuple):
     imports: tuple[str, ...] = ()
 
 
-def read_module_source(file: Path) -> ModuleSource:
+def _read_module_source(file: Path) -> ModuleSource:
     """Describe a module's file; the digest is unknown if it cannot be read or parsed."""
     try:
         return _describe_source(file.read_bytes()) if file.suffix == ".py" else ModuleSource()
@@ -240,14 +235,14 @@ def _index_functions(source: str) -> dict[tuple[str, int], list[ast.AST]]:
     """Return the syntax trees of all functions in the source, by (name, first line number)."""
     module = _parse_source(source)
     functions = dict[tuple[str, int], list[ast.AST]]()
-    for node in walk_syntax_trees([module] if module else []):
+    for node in _walk_syntax_trees([module] if module else []):
         if isinstance(node, _Function):
             line = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
             functions.setdefault((getattr(node, "name", "<lambda>"), line), []).append(node)
     return functions
 
 
-def walk_syntax_trees(trees: list[ast.AST]) -> Iterator[ast.AST]:
+def _walk_syntax_trees(trees: list[ast.AST]) -> Iterator[ast.AST]:
     """Yield all nodes of several trees."""
     return (node for tree in trees for node in ast.walk(tree))
 
@@ -295,7 +290,7 @@ def list_imports(trees: list[ast.AST]) -> Iterator[str]:
     >>> [*list_imports([ast.parse("import a.b; from ..c import d; import_module('e')")])]
     ['a.b', '..c.d', 'e']
     """
-    for node in walk_syntax_trees(trees):
+    for node in _walk_syntax_trees(trees):
         match node:
             case ast.Import():
                 yield from (alias.name for alias in node.names)
@@ -326,7 +321,7 @@ def list_free_variables(trees: list[ast.AST]) -> set[str]:
     """Return the variables that a function reads and never assigns."""
     reads = set[str]()
     writes = set[str]()
-    for node in walk_syntax_trees(trees):
+    for node in _walk_syntax_trees(trees):
         match node:
             case ast.Name(name, ast.Load()):
                 reads.add(name)
@@ -341,7 +336,7 @@ def iter_attribute_and_string_names(trees: list[ast.AST]) -> Iterator[str]:
     >>> sorted(iter_attribute_and_string_names([ast.parse("f(args.mu, cfg['p'], **options)")]))
     ['**options', 'mu', 'p']
     """
-    for node in walk_syntax_trees(trees):
+    for node in _walk_syntax_trees(trees):
         match node:
             case ast.Attribute(attr=name) | ast.Constant(str(name)):
                 yield name
@@ -355,7 +350,7 @@ def list_mutated_names(trees: list[ast.AST]) -> Iterator[str]:
     >>> sorted(list_mutated_names([ast.parse("seen['h'] = 1; self.log.append(2); stats.n += 3")]))
     ['seen', 'self.log', 'stats.n']
     """
-    for node in walk_syntax_trees(trees):
+    for node in _walk_syntax_trees(trees):
         match node:
             case ast.Global(names) | ast.Nonlocal(names):
                 yield from names

@@ -175,13 +175,9 @@ def explain_resume_refusal(
 ) -> str:
     """Return why changed layers or user code forbid using a stored run; "" if they do not.
 
-    Args:
-        stored: Record of the stored run.
-        current: Record of the run that would resume it.
-        has_rounds_left: Whether further rounds would be trained. A differentially private run then
-            allows no code change at all.
-        strict: False accepts other code, and other attributes of the same layers.
-        advice: How the user turns `strict` off, for the message.
+    If it `has_rounds_left`, a private run allows no code change at all. Unless `strict`, other code
+    and other attributes of the same layers are accepted; `advice` tells the user how to choose
+    that.
     """
     layers = compare_layers(stored, current)
     is_private = stored.is_private or current.is_private

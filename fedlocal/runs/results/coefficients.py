@@ -85,9 +85,8 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
     Coefficients of numeric columns are per unit; categorical levels are compared with the most
     common level.
 
-    Args:
-        clients: The clients, whose targets are the classes 0 and 1.
-        terms: The table column, and the category or scaling, behind each input feature.
+    The targets are the classes 0 and 1. `terms` has the table column, and the category or scaling,
+    behind each input feature.
     """
     if len(terms) > MAX_INPUTS or len(clients.held) * len(terms) ** 2 > MAX_OPERATIONS:
         log.warning(
@@ -101,7 +100,16 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
     gram = (
         DesignMatrix(clients, [*range(len(terms))]).compute_sums(np.zeros(len(terms))).information
     )
-    references = _choose_reference_levels(terms, frequencies=gram[0])
+    # A categorical column's reference is its most common level, and the level for missing values
+    # only if it has no other.
+    frequencies = gram[0]
+    by_preference = sorted(
+        range(len(terms)), key=lambda index: (terms[index].level == MISSING, -frequencies[index])
+    )
+    references = dict[str, int]()
+    for index in by_preference:
+        if terms[index].level is not None:
+            references.setdefault(terms[index].column, index)
     reported = [index for index in range(len(terms)) if index not in references.values()]
     design = DesignMatrix(clients, _find_non_collinear_columns(gram, reported))
     fit = _unscale_fit(_fit_logistic_regression(design), [terms[index] for index in design.columns])
@@ -122,31 +130,13 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
     return rows
 
 
-def _choose_reference_levels(terms: Sequence[Term], frequencies: FloatArray) -> dict[str, int]:
-    """Return the index in `terms` of each categorical column's most common level.
-
-    The level for missing values is chosen only if a column has no other level.
-    """
-    by_preference = sorted(
-        range(len(terms)), key=lambda index: (terms[index].level == MISSING, -frequencies[index])
-    )
-    references = dict[str, int]()
-    for index in by_preference:
-        if terms[index].level is not None:
-            references.setdefault(terms[index].column, index)
-    return references
-
-
 def _summarize_coefficient(
     fit: LogisticFit, fitted_columns: list[int], column: int, num_groups: int
 ) -> tuple[dict[str, Any], str]:
-    """Return the odds ratio and related statistics of one logistic regression coefficient.
+    """Return the odds ratio and related statistics of the design matrix column `column`.
 
-    Args:
-        fit: The fitted regression.
-        fitted_columns: The design matrix column of each coefficient in `fit`.
-        column: The design matrix column to report.
-        num_groups: Number of clusters of examples, such as patients; 0 for independent examples.
+    `fitted_columns` has the column of each coefficient in `fit`. `num_groups` counts the clusters
+    of examples, such as patients, and is 0 for independent examples.
 
     Returns:
         The statistics by name, and a note that explains why some of them are None, or "".
@@ -156,7 +146,13 @@ def _summarize_coefficient(
     index = fitted_columns.index(column)
     if fit.separating[index]:
         return dict.fromkeys(STATISTIC_COLUMNS), SEPARATION_NOTE
-    statistics = _compute_wald_statistics(fit.coefficients[index], fit.covariance[index, index])
+    # Wald statistics: the odds ratio with its 95 % interval, and the p-value.
+    coefficient = fit.coefficients[index]
+    error = sqrt(max(fit.covariance[index, index], 0.0))
+    with np.errstate(over="ignore"):
+        ratios = np.exp(coefficient + Z_95 * error * np.array([0, -1, 1])).tolist()
+    p = erfc(abs(coefficient) / error / sqrt(2)) if error else 1.0
+    statistics = dict(zip(STATISTIC_COLUMNS, [*ratios, p, float(coefficient), error], strict=True))
     if 0 < num_groups < max(MIN_GROUPS, 2 * len(fitted_columns)):
         undefined = dict.fromkeys(("low", "high", "p", "standard_error"))
         return statistics | undefined, f"{num_groups} groups are too few for a confidence interval"
@@ -218,12 +214,3 @@ def _unscale_fit(fit: LogisticFit, terms: Sequence[Term]) -> LogisticFit:
     return LogisticFit(
         transform @ fit.coefficients, transform @ fit.covariance @ transform.T, separating
     )
-
-
-def _compute_wald_statistics(coefficient: float, variance: float) -> dict[str, float]:
-    """Return the odds ratio, its 95 % interval, the p-value, the coefficient and its error."""
-    error = sqrt(max(variance, 0.0))
-    with np.errstate(over="ignore"):
-        ratios = np.exp(coefficient + Z_95 * error * np.array([0, -1, 1])).tolist()
-    p = erfc(abs(coefficient) / error / sqrt(2)) if error else 1.0
-    return dict(zip(STATISTIC_COLUMNS, [*ratios, p, float(coefficient), error], strict=True))

@@ -1,10 +1,9 @@
 """The result of a `fedlocal.Method`'s run, whose models need not share one architecture."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 from weakref import WeakSet
@@ -31,7 +30,11 @@ from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
 from fedlocal.runs.results.model_files import export_method_models, save_method_models
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import save_ledger_and_client_scores
-from fedlocal.runs.results.run_result import describe_optimization_settings, get_client_sites
+from fedlocal.runs.results.run_result import (
+    describe_optimization_settings,
+    get_client_sites,
+    rewind_to_best,
+)
 from fedlocal.utils.run_warnings import get_warning_log
 
 # Returns a client's model and state, which the next call may overwrite.
@@ -190,7 +193,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
         to_target=sim.goal.summary(progress.history),
         is_finished=is_finished(sim, progress),
         divergence=state.divergence,
-        best=progress.best and build_method_result(sim, server, _rewind_to_best(progress)),
+        best=progress.best and build_method_result(sim, server, rewind_to_best(progress)),
         client_scores=_list_client_scores(sim, state),
         seconds=seconds | {"other": max(0.0, state.wall_seconds - sum(seconds.values()))},
         training_protocol=describe_optimization_settings(sim),
@@ -226,7 +229,8 @@ def _build_final_client_loader(
     if not isinstance(sim.population, LocalClients):
         return clients
     load = sim.population.get_runner(sim).load
-    return replace(clients, load=partial(_load_client, load, progress.state.clients))
+    stored: Any = progress.state.clients
+    return replace(clients, load=lambda client: load(client, stored[client]))
 
 
 def _deep_copy_state(value: Any) -> Any:
@@ -248,20 +252,6 @@ def _deep_copy_state(value: Any) -> Any:
     for optimizer in uninitialized:
         vars(memo[id(optimizer)]).update(deepcopy(vars(optimizer), memo))
     return deepcopy(value, memo)
-
-
-def _load_client(load: Callable[..., Any], stored: Sequence[Any], client: int) -> Any:
-    """Return a client's (model, state dict); `load` gets its id and entry of `stored`."""
-    return load(client, stored[client])
-
-
-def _rewind_to_best(progress: Progress) -> Progress:
-    """Return the progress as it was after the run's best round."""
-    assert progress.best is not None
-    state = progress.best.state
-    history = progress.history[: state.round_index]
-    records = progress.records[: state.round_index]
-    return progress._replace(state=state, history=history, records=records, best=None)
 
 
 def _flatten_parameters(model: nn.Module, like: Tensor) -> Tensor:
@@ -322,22 +312,16 @@ class ParameterGroupRecorder:
             # Only a client's hook has a schedule; the server may have an optimizer too.
             if find_active_lr_schedule() is not None and optimizer not in seen:
                 seen.add(optimizer)
-                descriptions.update(_describe_param_groups(optimizer))
+                if len(optimizer.param_groups) == 1 and not isinstance(optimizer, ClientOptimizer):
+                    descriptions.add("")
+                    return
+                for group in optimizer.param_groups:
+                    descriptions.add(" ".join(_list_group_overrides(group, optimizer.defaults)))
 
         with register_optimizer_step_pre_hook(read_groups):
             yield
         if descriptions:
             self.groups = sorted(descriptions - {""})
-
-
-def _describe_param_groups(optimizer: Optimizer) -> list[str]:
-    """Describe how each parameter group differs from the optimizer's defaults; "" if equal."""
-    if len(optimizer.param_groups) == 1 and not isinstance(optimizer, ClientOptimizer):
-        return [""]
-    return [
-        " ".join(_list_group_overrides(group, optimizer.defaults))
-        for group in optimizer.param_groups
-    ]
 
 
 def _list_group_overrides(group: Mapping[str, Any], defaults: Mapping[str, Any]) -> Iterator[str]:

@@ -1,19 +1,14 @@
 """Write the trained models of a run to its folder, or to the folder of a deployment's site.
 
-Write safetensors files with one row per client, a few rows at a time.
-
-safetensors needs all rows in memory, so each block of rows is serialized separately, and its bytes
-are copied to their offsets in the file. A file consists of the length of its header in 8 bytes, the
-header in JSON, and the tensors.
+A site keeps its model in `models/RUN`.
 """
 
 import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from fedlocal.migrations import FORMAT, read_stored
@@ -60,12 +55,8 @@ def save_models(
 ) -> None:
     """Write the global model or its adapters, and the clients' personalized tensors.
 
-    Args:
-        models: The run's trained models.
-        folder: The run folder.
-        suffix: Added to the file names: "" for the last round, ".best" for the best round.
-        guarantee: Epsilon and delta of a private run, for the global model's metadata.
-        adapter_only: Whether the user asks for only the peft adapters of the global model.
+    `suffix` is added to the file names: "" for the last round, ".best" for the best. The global
+    model gets a private run's `guarantee` as metadata; `adapter_only` asks for only its adapters.
     """
     if should_save_adapter_only(models.model, _list_trained_names(models), adapter_only):
         export_pretrained(
@@ -76,7 +67,13 @@ def save_models(
         path = folder / insert_before_extension(MODEL, suffix)
         tensors = models.model.state_dict()
         save_tensors(tensors, path, guarantee)
-        warn_of_unsaved_buffers(models.layout.buffers.names, tensors, path)
+        if lost := [name for name in models.layout.buffers.names if name not in tensors]:
+            log.warning(
+                "%s lacks buffers that training changes (%s), and so is not the evaluated model;"
+                " register them with persistent=True",
+                path.name,
+                lost[0] + ", ..." * (len(lost) > 1),
+            )
     # Personal tensors of remote clients stay on their machines.
     if models.has_local_client_models:
         count = len(models.clients)
@@ -98,12 +95,9 @@ def export_pretrained(
 ) -> Path:
     """Export the trained models in peft or Transformers format, and return `folder`.
 
-    Args:
-        models: The run's trained models.
-        folder: Receives the global model, and any personalized adapters under `clients/ID`.
-        guarantee: Epsilon and delta of a private run, for the global model's metadata.
-        omit_frozen_embeddings: Whether to leave out frozen embeddings that peft would add to the
-            adapters.
+    The folder receives the global model with a private run's `guarantee`, and any personalized
+    adapters under `clients/ID`. peft may add frozen embeddings to adapters, unless they are
+    omitted.
     """
     save_pretrained(
         models.model,
@@ -138,59 +132,6 @@ def _list_trained_names(models: TrainedModels) -> list[str]:
     """Return the sorted names of the parameters and buffers that local training changes."""
     names = {name for spec in models.layout for name in spec.names}
     return sorted(names - models.layout.shared.held)
-
-
-def warn_of_stale_scores(history: Sequence[Row]) -> None:
-    """Warn if the summary's scores are from an earlier round than the saved model."""
-    evaluated = (row for row in reversed(history) if any(row.get(k) is not None for k in _LOSSES))
-    if (last := next(evaluated, None)) is not None and last is not history[-1]:
-        log.warning(
-            "the saved model is from round %d, but the last scores are from round %d;"
-            " evaluate.every=1 evaluates every round",
-            history[-1]["round"],
-            last["round"],
-        )
-
-
-def warn_of_unsaved_broadcast_model(broadcast_params: Tensor, saved_params: Tensor) -> None:
-    """Warn if the model that clients were evaluated with differs from the saved model.
-
-    `broadcast_params` and `saved_params` are the flat parameters of these two models. They differ
-    in algorithms such as FedACG, which broadcasts a look-ahead model.
-    """
-    if saved_params.isfinite().all() and not torch.equal(broadcast_params, saved_params):
-        log.warning(
-            "client_* and clients.csv are scores of the model that clients receive; the method"
-            " outputs another model, which is saved and gives train_* and test_*"
-        )
-
-
-def warn_of_unsaved_personal_parts() -> None:
-    """Warn that the saved files cannot reproduce the global model's train and test scores.
-
-    This applies if each client has both a separate personalized model, which is saved, and its own
-    parameters or buffers within the global model, which are not.
-    """
-    log.warning(
-        "the personalized models are saved, which give client_*; train_* and test_* are scores of"
-        " the global model with each client's personal parts, and these parts are not saved"
-    )
-
-
-def warn_of_unsaved_buffers(
-    changed_buffer_names: Sequence[str], saved_names: Collection[str], path: Path
-) -> None:
-    """Warn if the model file at `path` lacks non-persistent buffers that training has changed.
-
-    `changed_buffer_names` names the changed buffers, and `saved_names` the tensors in the file.
-    """
-    if lost := [name for name in changed_buffer_names if name not in saved_names]:
-        log.warning(
-            "%s lacks buffers that training changes (%s), and so is not the evaluated model;"
-            " register them with persistent=True",
-            path.name,
-            lost[0] + ", ..." * (len(lost) > 1),
-        )
 
 
 def save_method_models(
@@ -232,9 +173,11 @@ def export_method_models(
     The global `model`, if any, goes into `folder`, and each client's model into `clients/ID`.
     """
     if model is not None:
-        _export_model(model, folder)
+        save_pretrained(model, list_trainable_param_names(model), changes={}, folder=folder)
     for client, client_model in enumerate(client_models):
-        _export_model(client_model, folder / CLIENTS_FOLDER / str(client))
+        trained = list_trainable_param_names(client_model)
+        client_folder = folder / CLIENTS_FOLDER / str(client)
+        save_pretrained(client_model, trained, changes={}, folder=client_folder)
     return folder
 
 
@@ -257,11 +200,6 @@ def _save_weights_or_adapters(
         save_pretrained(model, trained, changes={}, folder=adapter_folder, omits_base=True)
     else:
         save_tensors({k: v for k, v in model.state_dict().items() if isinstance(v, Tensor)}, file)
-
-
-def _export_model(model: nn.Module, folder: Path) -> None:
-    """Write one model in the format of peft or Transformers."""
-    save_pretrained(model, list_trainable_param_names(model), changes={}, folder=folder)
 
 
 @dataclass(frozen=True)
@@ -298,16 +236,9 @@ def write_site_model(
 ) -> None:
     """Save a trained model or its adapters at a deployment site, with all that prediction needs.
 
-    Args:
-        folder: The folder, which is created if needed.
-        model: The model.
-        trained_names: Names of its trained tensors.
-        merged_deltas: LoRA weight changes that training has merged into the base model, by layer
-            name.
-        preprocessing_files: The text of each file that describes the input preprocessing, by file
-            name.
-        model_info: Metadata of the model, which is written as JSON.
-        guarantee: Epsilon and delta of a private run's model.
+    `merged_deltas` are the LoRA weight changes that training has merged into the base model, by
+    layer name. `preprocessing_files` has the text of each file that describes the input
+    preprocessing, by file name.
     """
     folder.mkdir(parents=True, exist_ok=True)
     if should_save_adapter_only(model, trained_names):
@@ -341,3 +272,15 @@ def read_site_model_info(folder: Path) -> SiteModelInfo | None:
         return None
     with wrap_parse_errors(path, "the description of a site's model"):
         return SiteModelInfo(**read_stored("site_model", path))
+
+
+def warn_of_stale_scores(history: Sequence[Row]) -> None:
+    """Warn if the summary's scores are from an earlier round than the saved model."""
+    evaluated = (row for row in reversed(history) if any(row.get(k) is not None for k in _LOSSES))
+    if (last := next(evaluated, None)) is not None and last is not history[-1]:
+        log.warning(
+            "the saved model is from round %d, but the last scores are from round %d;"
+            " evaluate.every=1 evaluates every round",
+            history[-1]["round"],
+            last["round"],
+        )

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from fedlocal.data.clients.clients import Clients
 from fedlocal.data.lazy.inputs import CollatedInputs
@@ -40,13 +40,8 @@ def compute_test_predictions(
 ) -> Predictions | None:
     """Return the class predictions of a run's final models for each test example.
 
-    The clients' own test sets are used if there are any, and otherwise the global test set.
-
-    Args:
-        sim: The run.
-        result: Its result.
-        test_client_name: Name of a client whose examples form the global test set. If it is given,
-            that set is used even if the clients have their own test sets.
+    The clients' own test sets are used if there are any, and otherwise the global test set. That
+    set is always used if `test_client_name` names the client whose examples form it.
 
     Returns:
         The predictions. None if batches are not pairs of inputs and class labels, the run is
@@ -62,7 +57,7 @@ def compute_test_predictions(
     classes = count_classes(sim.objective.decision, y)
     if not classes or is_remote or sim.account is not None or result.divergence:
         return None
-    names = list_client_names(sim.clients)
+    names = _list_client_names(sim.clients)
     if by_clients:
         sets = list_client_test_sets(sim, sim.client_ids)
         set_names = [names[k] for k in sim.client_ids]
@@ -75,13 +70,76 @@ def compute_test_predictions(
         main_models = shared if result.own_models in ("", "beside") else None
     else:
         return None
+    # Each model has a row of parameters for each test set.
     models = {"": main_models}
     train_alone = result.separate == "instead" and not sim.strategy.mixing.clients_choose
     if train_alone and len(names) <= MAX_LISTED_CLIENTS:
         for client, name in enumerate(names):
             client_model = take(result.evaluated_models(np.array([client])), 0)
             models[name] = expand(client_model, len(sets))
-    return _predict_on_test_sets(sim, sets, set_names, models)
+
+    evaluated: dict[str, Evaluated | None] = dict.fromkeys(models)
+    with torch.no_grad():
+        targets = torch.cat([examples.y for examples in sets])
+        for owner, owner_models in models.items():
+            if owner_models is not None:
+                outputs = _compute_outputs(sim, sets, owner_models)
+                evaluated[owner] = build_metric_inputs(sim.objective, outputs, targets)
+        sizes = [len(examples.y) for examples in sets]
+        return _build_predictions(evaluated, targets, set_names, sizes)
+
+
+@torch.no_grad()
+def compute_method_test_predictions(
+    sim: MethodSimulation, result: Result, test_client_name: str
+) -> Predictions | None:
+    """Return the class predictions of a `Method`'s final models for each test example.
+
+    The test sets are chosen as in `compute_test_predictions`.
+
+    Returns:
+        The predictions, or None if they are unavailable: for example if the task has no classes,
+        the data are remote, the run has diverged, or a custom `evaluate` hook may derive classes in
+        another way.
+    """
+    source = sim.data.source
+    if (
+        overrides_hook(sim.method, "evaluate")
+        or sim.data.task.forward
+        or isinstance(source.x, CollatedInputs)
+    ):
+        return None
+    is_remote = sim.clients.here is not None or (sim.keeps_models and not sim.population.is_local)
+    classes = count_classes(sim.decision, source.y)
+    if not classes or is_remote or result.divergence:
+        return None
+    if sim.client_test is not None and not test_client_name:
+        ids = sim.client_ids.tolist()
+        names = _list_client_names(sim.clients)
+        sets = [ExampleSet(sim.client_test_source, sim.client_test.rows[k]) for k in ids]
+        set_names = [names[k] for k in ids]
+        models = (result.client_model(k) if sim.keeps_models else result.model for k in ids)
+    elif (
+        sim.test is not None and (test_client_name or classes <= 2) and result.own_models != "parts"
+    ):
+        sets = [sim.test]
+        set_names = [test_client_name or "test set"]
+        models = [result.model]
+    else:
+        return None
+    task = sim.data.task
+    pairs = list[tuple[Tensor, Tensor]]()
+    for model, examples in zip(models, sets, strict=True):
+        batches = split_evaluation_batches(task, examples, sim.evaluate.batch_size)
+        with use_global_seed(sim.seed % (1 << 32)):
+            pairs += [task.compute_tensors(model, batch) for batch in batches]
+    output, targets = map(torch.cat, zip(*pairs, strict=True))
+    evaluated = prepare_outputs_for_metrics(
+        sim.decision, sim.loss, widen_to_float32(output), targets
+    )
+    return _build_predictions(
+        {"": evaluated}, targets, set_names, [len(test_set.rows) for test_set in sets]
+    )
 
 
 def count_classes(task_info: Decision, y: Tensor) -> int:
@@ -96,40 +154,12 @@ def count_classes(task_info: Decision, y: Tensor) -> int:
     return y.shape[1] if task_info.is_one_hot and y.ndim == 2 else 0
 
 
-def list_client_names(clients: Clients) -> list[str]:
+def _list_client_names(clients: Clients) -> list[str]:
     """Return each client's name, or "client 0", "client 1", ... if the clients have no names."""
     return [*(clients.names or (f"client {k}" for k in range(len(clients))))]
 
 
-@torch.no_grad()
-def _predict_on_test_sets(
-    sim: Simulation,
-    test_sets: list[Examples],
-    set_names: Sequence[str],
-    models: dict[str, Models | None],
-) -> Predictions | None:
-    """Run models on test sets and return their class predictions; None if they yield no classes.
-
-    Args:
-        sim: The run.
-        test_sets: The test sets.
-        set_names: The name of each test set.
-        models: Parameters with one row per test set, or None for a missing model. The key is "" for
-            the run's main model, or the name of a client that trained its model alone.
-    """
-    targets = torch.cat([examples.y for examples in test_sets])
-    evaluated = {
-        owner: build_metric_inputs(
-            sim.objective, _compute_outputs(sim, test_sets, owner_models), targets
-        )
-        for owner, owner_models in models.items()
-        if owner_models is not None
-    }
-    sizes = [len(examples.y) for examples in test_sets]
-    return build_predictions(dict.fromkeys(models) | evaluated, targets, set_names, sizes)
-
-
-def build_predictions(
+def _build_predictions(
     outputs_by_model: Mapping[str, Evaluated | None],
     targets: Tensor,
     set_names: Sequence[str],
@@ -137,13 +167,9 @@ def build_predictions(
 ) -> Predictions | None:
     """Convert model outputs to `Predictions`; None unless they give a class for every target.
 
-    Args:
-        outputs_by_model: Each model's outputs on the concatenated test sets, or None for a missing
-            model. The key is "" for the run's main model, or the name of a client that trained
-            alone.
-        targets: The targets of the concatenated test sets, [n].
-        set_names: The name of each set.
-        set_sizes: The number of examples in each set.
+    `outputs_by_model` has each model's outputs on the concatenated test sets, whose `targets` are
+    [n], or None for a missing model. Its key is "" for the run's main model, or the name of a
+    client that trained alone.
     """
     evaluated = {
         owner: outputs for owner, outputs in outputs_by_model.items() if outputs is not None
@@ -198,68 +224,3 @@ def _extract_classes_and_log_odds(evaluated: Evaluated) -> tuple[IntArray, Float
     elif evaluated.rule.threshold:
         scores = torch.logit(scores.clamp(0, 1))
     return evaluated.classes()[1].clip(0), scores.clamp(-MAX_LOGIT, MAX_LOGIT).numpy()
-
-
-@torch.no_grad()
-def compute_method_test_predictions(
-    sim: MethodSimulation, result: Result, test_client_name: str
-) -> Predictions | None:
-    """Return the class predictions of a `Method`'s final models for each test example.
-
-    Args:
-        sim: The run.
-        result: The run's result, with the models.
-        test_client_name: Name of a client whose examples form the global test set, which is then
-            used. With "", the clients' own test sets are preferred.
-
-    Returns:
-        The predictions, or None if they are unavailable: for example if the task has no classes,
-        the data are remote, the run has diverged, or a custom `evaluate` hook may derive classes in
-        another way.
-    """
-    source = sim.data.source
-    if (
-        overrides_hook(sim.method, "evaluate")
-        or sim.data.task.forward
-        or isinstance(source.x, CollatedInputs)
-    ):
-        return None
-    is_remote = sim.clients.here is not None or (sim.keeps_models and not sim.population.is_local)
-    classes = count_classes(sim.decision, source.y)
-    if not classes or is_remote or result.divergence:
-        return None
-    if sim.client_test is not None and not test_client_name:
-        ids = sim.client_ids.tolist()
-        names = list_client_names(sim.clients)
-        sets = [ExampleSet(sim.client_test_source, sim.client_test.rows[k]) for k in ids]
-        set_names = [names[k] for k in ids]
-        models = (result.client_model(k) if sim.keeps_models else result.model for k in ids)
-    elif (
-        sim.test is not None and (test_client_name or classes <= 2) and result.own_models != "parts"
-    ):
-        sets = [sim.test]
-        set_names = [test_client_name or "test set"]
-        models = [result.model]
-    else:
-        return None
-    pairs = [
-        pair
-        for model, examples in zip(models, sets, strict=True)
-        for pair in _compute_outputs_and_targets(sim, model, examples)
-    ]
-    output, targets = map(torch.cat, zip(*pairs, strict=True))
-    evaluated = prepare_outputs_for_metrics(
-        sim.decision, sim.loss, widen_to_float32(output), targets
-    )
-    return build_predictions(
-        {"": evaluated}, targets, set_names, [len(test_set.rows) for test_set in sets]
-    )
-
-
-def _compute_outputs_and_targets(
-    sim: MethodSimulation, model: nn.Module, examples: ExampleSet
-) -> list[tuple[Tensor, Tensor]]:
-    """Return the model's outputs and the targets for each evaluation batch of the examples."""
-    batches = split_evaluation_batches(sim.data.task, examples, sim.evaluate.batch_size)
-    with use_global_seed(sim.seed % (1 << 32)):
-        return [sim.data.task.compute_tensors(model, batch) for batch in batches]

@@ -1,4 +1,4 @@
-"""Save a trained model in the formats of peft and Transformers."""
+"""Save a trained model in the formats of peft and Transformers, or only its adapters."""
 
 import re
 from collections.abc import Collection, Mapping
@@ -48,13 +48,8 @@ def compute_merged_lora_deltas(
 ) -> dict[str, Tensor]:
     """Return the weight change of each layer into which training has merged LoRA updates.
 
-    Args:
-        spec: Names and shapes of the tensors in the flat parameter vectors.
-        initial_params: Parameters before training, [P].
-        final_params: Parameters after training, [P].
-
-    Returns:
-        The change of each base weight, [outputs, inputs], by layer name.
+    The parameters are flat vectors [P] with the layout `spec`. The result has the change of each
+    base weight, [outputs, inputs], by layer name.
     """
     changes = spec.named(final_params - initial_params) if spec.held else {}
     merged = (adapter for adapter in spec.adapters if adapter.merged)
@@ -99,7 +94,15 @@ def save_pretrained(
             if path.is_dir():
                 delete_folder(folder / path.name)
             replace_file(path, folder / path.name)
-    _warn_of_unsaved_tensors(model, trained, folder)
+    if unsaved := _list_unsaved_tensors(model, trained):
+        log.warning(
+            "%s lacks %d tensors that the run has changed (first: %s), and so is not the trained"
+            " model; result.save(FOLDER) writes all tensors, and peft also saves the modules listed"
+            " in modules_to_save",
+            folder,
+            len(unsaved),
+            unsaved[0],
+        )
     if changes:
         size = sum(path.stat().st_size for path in folder.rglob("adapter_model.safetensors"))
         log.warning(
@@ -157,70 +160,38 @@ def _convert_changes_to_adapters(
             for module, name in names.items()
             if key in getattr(module, "lora_alpha", ())
         }
-        _set_ranks_and_alphas(config, ranks_and_alphas)
+        # The largest pair is the default. This suits vLLM, which ignores the patterns, needs the
+        # largest rank as `r`, and scales all layers by `lora_alpha / r`.
+        default = max(ranks_and_alphas.values())
+        config.r, config.lora_alpha = default
+        exceptions = {
+            f"(?:^{re.escape(name)})": pair
+            for name, pair in ranks_and_alphas.items()
+            if pair != default
+        }
+        config.rank_pattern = {pattern: rank for pattern, (rank, _) in exceptions.items()}
+        config.alpha_pattern = {pattern: alpha for pattern, (_, alpha) in exceptions.items()}
     return model
 
 
-def _set_ranks_and_alphas(
-    config: Any, rank_alpha_by_layer: Mapping[str, tuple[int, float]]
-) -> None:
-    """Write each layer's LoRA (rank, alpha) into a peft configuration, in place.
-
-    The largest pair becomes `r` and `lora_alpha`, and other pairs go into `rank_pattern` and
-    `alpha_pattern`. This suits vLLM, which ignores the patterns, needs the largest rank as `r`, and
-    scales all layers by `lora_alpha / r`.
-    """
-    default = max(rank_alpha_by_layer.values())
-    config.r, config.lora_alpha = default
-    exceptions = {
-        f"(?:^{re.escape(name)})": pair
-        for name, pair in rank_alpha_by_layer.items()
-        if pair != default
-    }
-    config.rank_pattern = {pattern: rank for pattern, (rank, _) in exceptions.items()}
-    config.alpha_pattern = {pattern: alpha for pattern, (_, alpha) in exceptions.items()}
-
-
-def _collect_adapter_tensors(model: Any) -> dict[str, Tensor]:
-    """Return the tensors that peft saves for all adapters of a model, under unique keys."""
-    from peft import get_peft_model_state_dict
-
-    state_dicts = (
-        get_peft_model_state_dict(model, None, key, False, False) for key in model.peft_config
-    )
-    return {
-        f"{index}.{name}": tensor
-        for index, named in enumerate(state_dicts)
-        for name, tensor in named.items()
-    }
-
-
-def list_unsaved_tensors(model: nn.Module, trained_names: Collection[str]) -> list[str]:
+def _list_unsaved_tensors(model: nn.Module, trained_names: Collection[str]) -> list[str]:
     """Return the names of the trained tensors that `save_pretrained` leaves out."""
     inner = _find_hugging_face_module(model)
-    saved = _collect_adapter_tensors(inner) if hasattr(inner, "peft_config") else inner.state_dict()
-    saved_pointers = {tensor.data_ptr() for tensor in saved.values()}
+    if hasattr(inner, "peft_config"):
+        from peft import get_peft_model_state_dict
+
+        saved = [
+            get_peft_model_state_dict(inner, None, key, False, False) for key in inner.peft_config
+        ]
+    else:
+        saved = [inner.state_dict()]
+    saved_pointers = {tensor.data_ptr() for named in saved for tensor in named.values()}
     tensors = model.state_dict()
     return [
         name
         for name in trained_names
         if name in tensors and tensors[name].data_ptr() not in saved_pointers
     ]
-
-
-def _warn_of_unsaved_tensors(
-    model: nn.Module, trained_names: Collection[str], folder: Path
-) -> None:
-    """Warn if the model that was exported to `folder` lacks any of the trained tensors."""
-    if unsaved := list_unsaved_tensors(model, trained_names):
-        log.warning(
-            "%s lacks %d tensors that the run has changed (first: %s), and so is not the trained"
-            " model; result.save(FOLDER) writes all tensors, and peft also saves the modules listed"
-            " in modules_to_save",
-            folder,
-            len(unsaved),
-            unsaved[0],
-        )
 
 
 def mark_for_adapter_only_saving(model: nn.Module) -> None:
@@ -239,10 +210,7 @@ def should_save_adapter_only(
     This holds if the base model can be reloaded by name, or if the user has asked for it. A request
     is ignored with a warning if there is no single peft model, or if trained tensors would be lost.
 
-    Args:
-        model: The model.
-        trained_names: Names of the tensors that the run has changed.
-        is_requested: The argument `adapter_only` of `Result.save`.
+    `is_requested` is the argument `adapter_only` of `Result.save`.
     """
     if has_reloadable_base_model(model):
         return True
@@ -251,7 +219,7 @@ def should_save_adapter_only(
     if _find_peft_model(model) is None:
         log.warning(_NO_EFFECT, _NO_PEFT)
         return False
-    if unsaved := list_unsaved_tensors(model, trained_names):
+    if unsaved := _list_unsaved_tensors(model, trained_names):
         reason = f"the adapter lacks the trained {unsaved[0]}; list its layer in modules_to_save"
         log.warning(_NO_EFFECT, reason)
     return not unsaved

@@ -1,16 +1,11 @@
-"""The result of a run.
-
-Copy a result's frozen parameters lazily, when the user asks for a model.
-
-A run may share its frozen parameters with the model that it was given. Users change a trained model
-in place, for example by merging its adapters, and that must reach no other model.
-"""
+"""The result of a run: its models, metrics and states, its summary, and how it is saved."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 
 from fedlocal.objective import Layout
@@ -25,13 +20,7 @@ from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.record.record import RunRecord, save_record
-from fedlocal.runs.results.model_files import (
-    export_pretrained,
-    save_models,
-    warn_of_stale_scores,
-    warn_of_unsaved_broadcast_model,
-    warn_of_unsaved_personal_parts,
-)
+from fedlocal.runs.results.model_files import export_pretrained, save_models, warn_of_stale_scores
 from fedlocal.runs.results.result_files import (
     find_latest_metric_value,
     prepare_result_folder,
@@ -264,12 +253,21 @@ class Result:
     def summary(self) -> dict[str, Any]:
         """Return the last defined value of each metric, and metadata of the run."""
         summary = {key: find_latest_metric_value(self.history, key) for key in self.history[-1]}
-        summary |= summarize_latest_evaluation(self.scoring_record, self.history)
+        if self.scoring_record is not None:
+            # If a resume changed the scoring, the scores of earlier rounds are ignored.
+            rows = self.history[self.scoring_record["first_round"] - 1 :] or self.history
+            columns = [key for key in rows[-1] if key.startswith(_SCORE_PREFIXES)]
+            summary |= {key: find_latest_metric_value(rows, key) for key in columns}
+            summary["scoring"] = self.scoring_record
         summary |= self.exchanged or {}
         summary |= self.to_target
         summary |= self.budget
         if self.best is not None:
-            summary |= summarize_best_round(self.best.history[-1])
+            row = self.best.history[-1]
+            summary["best_round"] = row["round"]
+            for key in row:
+                if key.startswith(("test_", "validation_")) or key == CLIENT_ACCURACY:
+                    summary[f"best_{key}"] = row[key]
         summary |= {f"{part}_seconds": seconds for part, seconds in self.seconds.items()}
         summary["seed"] = self.seed
         summary["num_parameters"] = len(self.params)
@@ -279,7 +277,7 @@ class Result:
             summary["device_name"] = gpu_name
         summary["executor"] = self.executor
         summary["divergence"] = self.divergence
-        if directions := find_higher_is_better_flags(self.sim, self.history):
+        if directions := _find_higher_is_better_flags(self.sim, self.history):
             summary[DIRECTIONS_KEY] = directions
         if self.privacy:
             summary["privacy"] = self.privacy
@@ -303,9 +301,19 @@ class Result:
         save_ledger_and_client_scores(self.ledger, self.client_scores, folder)
         warn_of_stale_scores(self.history)
         if self.companion is not None and self._models.has_personal_parts:
-            warn_of_unsaved_personal_parts()
+            log.warning(
+                "the personalized models are saved, which give client_*; train_* and test_* are"
+                " scores of the global model with each client's personal parts, and these parts are"
+                " not saved"
+            )
         elif self.client_scores and not self.own_models:
-            warn_of_unsaved_broadcast_model(self._models.client_params[0], self.params)
+            # FedACG, for example, broadcasts a look-ahead model.
+            received = self._models.client_params[0]
+            if self.params.isfinite().all() and not torch.equal(received, self.params):
+                log.warning(
+                    "client_* and clients.csv are scores of the model that clients receive; the"
+                    " method outputs another model, which is saved and gives train_* and test_*"
+                )
 
     def save_pretrained(self, folder: str | Path) -> Path:
         """Save the adapters of `model` for `peft.PeftModel.from_pretrained(base, folder)`.
@@ -381,7 +389,12 @@ class Result:
         return states
 
     def __repr__(self) -> str:
-        metrics = format_last_metrics(self.history)
+        row = self.history[-1] if self.history else {}
+        values = {key: row[key] for key in REPR_METRICS if row.get(key) is not None}
+        metrics = "".join(
+            f", {key}={value:.6g}" if isinstance(value, float) else f", {key}={value}"
+            for key, value in values.items()
+        )
         ended = "" if self.is_finished else ", interrupted"
         return (
             f"Result(rounds={len(self.history)}, parameters={self.params.numel()}{metrics}{ended})"
@@ -408,7 +421,7 @@ Result.client_params = LazyAttribute("client_params", materialize_rows)  # type:
 Result.server_state = LazyAttribute("server_state", materialize_shared_rows)  # type: ignore[assignment]
 
 
-def find_higher_is_better_flags(sim: Simulation | None, history: list[Row]) -> dict[str, bool]:
+def _find_higher_is_better_flags(sim: Simulation | None, history: list[Row]) -> dict[str, bool]:
     """Return whether higher is better, by metric column, as the run's metrics declare it.
 
     Columns are omitted if their direction can be inferred from their name, as for "test_loss".
@@ -424,40 +437,4 @@ def find_higher_is_better_flags(sim: Simulation | None, history: list[Row]) -> d
     columns = (directions | get_evaluation_column_directions(sim)).items()
     return select_direction_overrides(
         {name: is_maximized for name, is_maximized in columns if not name.endswith(("_n", "_std"))}
-    )
-
-
-def summarize_best_round(row: Row) -> dict[str, Any]:
-    """Return the summary's entries for the best round, given that round's metrics."""
-    columns = [
-        key for key in row if key.startswith(("test_", "validation_")) or key == CLIENT_ACCURACY
-    ]
-    return {"best_round": row["round"]} | {f"best_{key}": row[key] for key in columns}
-
-
-def summarize_latest_evaluation(
-    scoring_settings: dict[str, Any] | None, history: list[Row]
-) -> dict[str, Any]:
-    """Return the run summary's latest evaluation metrics, and their settings under "scoring".
-
-    `scoring_settings` is `ScoringRecord.to_dict()`, which says how metrics interpret the model's
-    outputs; None gives {}. If a resume changed these settings, the rounds before the change are
-    ignored.
-    """
-    if scoring_settings is None:
-        return {}
-    rows = history[scoring_settings["first_round"] - 1 :] or history
-    columns = [key for key in rows[-1] if key.startswith(_SCORE_PREFIXES)]
-    return {key: find_latest_metric_value(rows, key) for key in columns} | {
-        "scoring": scoring_settings
-    }
-
-
-def format_last_metrics(history: list[Row]) -> str:
-    """Format the last round's main metrics as ", name=value" items, for the repr of a `Result`."""
-    row = history[-1] if history else {}
-    values = {key: row[key] for key in REPR_METRICS if row.get(key) is not None}
-    return "".join(
-        f", {key}={value:.6g}" if isinstance(value, float) else f", {key}={value}"
-        for key, value in values.items()
     )

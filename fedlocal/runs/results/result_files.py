@@ -54,6 +54,32 @@ OPTIONAL_FILES = (
 )
 
 
+def prepare_result_folder(folder: Path, model: nn.Module) -> None:
+    """Prepare a folder for `Result.save`: create it, and delete leftovers of an earlier result.
+
+    Leftovers are files that the new result might not overwrite, such as best-round and per-client
+    models. `model` is the model to be saved, and only affects which old adapters are deleted.
+
+    Raises:
+        ValueError: The folder holds a run of the `fedlocal` command, or other files of its names.
+    """
+    refuse_cli_run_folder(folder)
+    if not any((folder / name).exists() for name in (LEDGER, CHECKPOINT)):
+        refuse_other_files(folder, (METRICS_CSV, CLIENT_SCORES, RECORD, SUMMARY), LEDGER)
+    folder.mkdir(parents=True, exist_ok=True)
+    # Next to a whole model, an adapter is the user's own export.
+    had_model = (folder / MODEL).exists() or (folder / CLIENT_MODELS).exists()
+    had_adapter_only = (folder / SUMMARY).exists() and not had_model
+    for name in OPTIONAL_FILES:
+        delete_file(folder / name)
+    for suffix in ("", ".best"):
+        delete_folder(folder / insert_before_extension(CLIENT_MODELS, suffix))
+        if had_adapter_only:
+            delete_folder(folder / f"{ADAPTER}{suffix}")
+    if has_reloadable_base_model(model):
+        delete_folder(folder / f"{ADAPTER}.best")
+
+
 def refuse_cli_run_folder(folder: Path) -> None:
     """Raise ValueError if a folder holds a CLI run, which the Python API must not overwrite."""
     if (folder / ORIGIN).exists():
@@ -67,6 +93,33 @@ def refuse_other_files(folder: Path, names: Iterable[str], marker: str) -> None:
             f"the run would replace {', '.join(others)} in {folder}, and without {folder / marker}"
             " these are not the files of a run; give another folder"
         )
+
+
+def save_ledger_and_client_scores(
+    ledger: Ledger, client_scores: Sequence[Row], folder: Path
+) -> None:
+    """Write per-round bytes and steps to `ledger.npz`, and any client scores to `clients.csv`."""
+    write_atomically(folder / LEDGER, partial(save_ledger, ledger))
+    if client_scores:
+        write_atomically(folder / CLIENT_SCORES, format_csv(client_scores))
+
+
+def save_metrics_and_summary(
+    history: Sequence[Row], summary: dict[str, Any], run_labels: Mapping[str, Any], folder: Path
+) -> None:
+    """Write `metrics.csv` for `Result.save`, and then the summary file that marks a finished run.
+
+    The summary stores the user's `run_labels` as its name and config.
+    """
+    write_atomically(folder / METRICS_CSV, format_csv(history))
+    overrides = [f"{key}={value}" for key, value in run_labels.items()]
+    metadata = {
+        "name": ",".join(overrides) or folder.name,
+        "overrides": overrides,
+        "config": run_labels,
+        "clock_decided": "it was saved from Python, without the settings of its clock",
+    }
+    write_checksums_and_summary(folder, sanitize_and_flag_divergence(summary) | metadata)
 
 
 def sanitize_and_flag_divergence(summary: dict[str, Any]) -> dict[str, Any]:
@@ -173,63 +226,9 @@ def read_client_names(folder: Path, expected_count: int) -> list[str] | None:
         return names
 
 
-def prepare_result_folder(folder: Path, model: nn.Module) -> None:
-    """Prepare a folder for `Result.save`: create it, and delete leftovers of an earlier result.
-
-    Leftovers are files that the new result might not overwrite, such as best-round and per-client
-    models. `model` is the model to be saved, and only affects which old adapters are deleted.
-
-    Raises:
-        ValueError: The folder holds a run of the `fedlocal` command, or other files of its names.
-    """
-    refuse_cli_run_folder(folder)
-    if not any((folder / name).exists() for name in (LEDGER, CHECKPOINT)):
-        refuse_other_files(folder, (METRICS_CSV, CLIENT_SCORES, RECORD, SUMMARY), LEDGER)
-    folder.mkdir(parents=True, exist_ok=True)
-    # Next to a whole model, an adapter is the user's own export.
-    had_model = (folder / MODEL).exists() or (folder / CLIENT_MODELS).exists()
-    had_adapter_only = (folder / SUMMARY).exists() and not had_model
-    for name in OPTIONAL_FILES:
-        delete_file(folder / name)
-    for suffix in ("", ".best"):
-        delete_folder(folder / insert_before_extension(CLIENT_MODELS, suffix))
-        if had_adapter_only:
-            delete_folder(folder / f"{ADAPTER}{suffix}")
-    if has_reloadable_base_model(model):
-        delete_folder(folder / f"{ADAPTER}.best")
-
-
-def save_ledger_and_client_scores(
-    ledger: Ledger, client_scores: Sequence[Row], folder: Path
-) -> None:
-    """Write per-round bytes and steps to `ledger.npz`, and any client scores to `clients.csv`."""
-    write_atomically(folder / LEDGER, partial(save_ledger, ledger))
-    if client_scores:
-        write_atomically(folder / CLIENT_SCORES, format_csv(client_scores))
-
-
-def save_metrics_and_summary(
-    history: Sequence[Row], summary: dict[str, Any], run_labels: Mapping[str, Any], folder: Path
-) -> None:
-    """Write `metrics.csv` for `Result.save`, and then the summary file that marks a finished run.
-
-    `run_labels` holds the user's labels for the run, which the summary stores as its name and
-    config.
-    """
-    write_atomically(folder / METRICS_CSV, format_csv(history))
-    overrides = [f"{key}={value}" for key, value in run_labels.items()]
-    metadata = {
-        "name": ",".join(overrides) or folder.name,
-        "overrides": overrides,
-        "config": run_labels,
-        "clock_decided": "it was saved from Python, without the settings of its clock",
-    }
-    write_checksums_and_summary(folder, sanitize_and_flag_divergence(summary) | metadata)
-
-
 @dataclass(frozen=True)
 class ScoringRecord:
-    """How a run's metrics interpret the model's outputs, and since which round.
+    """The interpretation of the model's outputs by a run's metrics, and its first round.
 
     Attributes:
         scoring: The task type, whether outputs are logits or probabilities, and `ignore_index`.
@@ -270,9 +269,8 @@ def update_scoring_record(
 ) -> ScoringRecord:
     """Write to a run folder how its metrics interpret the model's outputs, and return the record.
 
-    `output_interpretation` holds the current interpretation, such as the task type. If a run
-    resumes after `completed_rounds` with a different one, this warns and records the first affected
-    round.
+    If a run resumes after `completed_rounds` with another interpretation, this warns and records
+    the first affected round.
     """
     stored = read_scoring_record(folder) if completed_rounds else None
     first_round = min(stored.first_round, completed_rounds + 1) if stored else 1
@@ -291,11 +289,7 @@ def update_scoring_record(
 
 
 def warn_of_outdated_scoring(folder: Path, output_interpretation: Decision) -> None:
-    """Warn if a finished run's stored metrics interpreted the model's outputs differently.
-
-    `output_interpretation` holds the current interpretation, such as the task type and logits or
-    probabilities.
-    """
+    """Warn if a finished run's stored metrics interpreted the model's outputs differently."""
     if change := _describe_scoring_change(read_scoring_record(folder), output_interpretation):
         log.warning(
             "%s is finished and keeps its scores, although %s; run again in a new folder",
@@ -307,11 +301,7 @@ def warn_of_outdated_scoring(folder: Path, output_interpretation: Decision) -> N
 def _describe_scoring_change(
     stored_record: ScoringRecord | None, output_interpretation: Decision
 ) -> str:
-    """Describe how the metrics' interpretation of model outputs has changed; "" if it has not.
-
-    `output_interpretation` holds the current interpretation, and `stored_record` the one in the run
-    folder, if it has one.
-    """
+    """Describe how the metrics' interpretation of model outputs has changed; "" if it has not."""
     scoring = output_interpretation.scoring
     if stored_record is None or stored_record.scoring == scoring:
         return ""

@@ -1,11 +1,4 @@
-"""Build a run's result from its state, and describe its sites, devices and training protocol.
-
-Entries of a result's summary: its sites, its devices and the protocol of its training.
-
-The summary's entry `protocol`: the client optimizer, clipping and weights that a run used.
-
-Reports compare these entries. A value that only the user's code knows is left out.
-"""
+"""Build a run's result from its state, and describe its sites, devices and training protocol."""
 
 import re
 from collections import Counter
@@ -62,17 +55,21 @@ NODE_DEVICES_PATTERN = re.compile(r"\bdevice [^;]+; nodes: .+")
 def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True) -> Result:
     """Build the `Result` of a `Strategy`'s run: its models, metrics and final states.
 
-    Args:
-        sim: The run.
-        progress: The state and metrics after the last completed round.
-        evaluate: Whether to compute the clients' test scores if the last round did not.
+    With `evaluate`, the clients' test scores are computed if the last round has none.
     """
     state = progress.state
     history = progress.history
-    best = progress.best
-    models = get_lazy_client_params(sim, state)
+    if isinstance(sim.population, SitePopulation) and has_per_client_models(sim):
+        fetch = cache(partial(compute_client_models_lazily, sim, state))
+        models = _RemoteClientParams(np.arange(len(sim.clients)), lambda ids: fetch()[ids])
+    else:
+        models = compute_client_models_lazily(sim, state)
     params = compute_consensus_model(sim, state)
     has_finished = is_finished(sim, progress)
+    separate: Separate = ""
+    if can_client_models_differ(sim, state):
+        separate = "instead" if sim.strategy.mixing.suits_clients else "beside"
+    batch_size = find_smallest_batch_size(sim.batch_size)
     return Result(
         history=history,
         model=DeferredModelCopy(build_global_or_mean_model(sim, state)),  # type: ignore[arg-type]
@@ -80,20 +77,20 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
         client_params=models,  # type: ignore[arg-type]
         server_state=state.server,
         clients=state.clients,
-        ledger=_build_ledger(sim, progress),
+        ledger=Ledger(tuple(progress.records), sim.widths, batch_size, sim.step_gradients),
         layout=sim.objective.layout,
         executor=progress.executor,
         seed=sim.seed,
         to_target=sim.goal.summary(history),
         is_finished=has_finished,
         divergence=state.divergence,
-        best=None if best is None else _build_result_at_past_round(sim, progress, best.state),
+        best=None if progress.best is None else _build_best_result(sim, progress),
         client_scores=_list_client_scores(sim, state, models, evaluate),
         seconds=state.seconds,
         privacy={} if sim.account is None else sim.account.report(state.round_index),
         companion=sim.strategy.companion,
         sim=drop_unneeded_datasets(sim),
-        separate=_classify_model_sharing(sim, state),
+        separate=separate,
         merged=compute_merged_lora_deltas(sim.objective.spec, sim.start, params),
         training_protocol=describe_optimization_settings(sim),
         budget=summarize_budget(sim.goal),
@@ -103,59 +100,22 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
     )
 
 
-def _build_ledger(sim: Simulation, progress: Progress) -> Ledger:
-    """Return the run's ledger, the log of bytes sent and local steps taken in each round."""
-    batch_size = find_smallest_batch_size(sim.batch_size)
-    return Ledger(tuple(progress.records), sim.widths, batch_size, sim.step_gradients)
-
-
-def copy_initial_model(sim: Simulation) -> nn.Module:
-    """Return the initial model in eval mode, as a copy that shares the run's frozen parameters."""
-    model = copy_sharing_frozen(sim.objective.evaluated)
-    if sim.strategy.mixing.exchanges is not None:
-        model = remove_class_means(model)
-    for name in sim.objective.spec.held:
-        model.get_parameter(name).requires_grad_(False)
-    return model
-
-
-def build_global_or_mean_model(sim: Simulation, state: RunState) -> nn.Module:
-    """Return the global model, or the mean of the clients' models, as a module in eval mode.
-
-    The module shares the run's frozen parameters.
-    """
-    model = copy_initial_model(sim)
-    with use_train_mode(model):
-        if sim.strategy.mixing.exchanges is None:
-            load_flat_vector(model, compute_consensus_model(sim, state), sim.objective.spec)
-        if is_present(sim.averaged_buffers):
-            load_flat_vector(model, state.server.buffers, sim.objective.layout.buffers)
-    return model
-
-
-def _classify_model_sharing(sim: Simulation, state: RunState) -> Separate:
-    """Return how the clients' models relate to the global model, for `Result.separate`.
-
-    Returns:
-        "" if all clients have the same shared parameters. Otherwise "beside" if there is also a
-        global model, as with gossip, or "instead" if there is none, as with local-only training.
-    """
-    if not can_client_models_differ(sim, state):
-        return ""
-    return "instead" if sim.strategy.mixing.suits_clients else "beside"
-
-
-def _build_result_at_past_round(sim: Simulation, progress: Progress, state: RunState) -> Result:
-    """Return the result as of the earlier round that ended in `state`, such as the best round."""
-    rounds = state.round_index
-    earlier_progress = progress._replace(
-        state=state, history=progress.history[:rounds], records=progress.records[:rounds], best=None
-    )
+def _build_best_result(sim: Simulation, progress: Progress) -> Result:
+    """Return the result as of the run's best round."""
     # Clients are not evaluated again, because the nodes of a deployment keep no earlier state.
-    result = build_run_result(sim, earlier_progress, evaluate=False)
+    result = build_run_result(sim, rewind_to_best(progress), evaluate=False)
     if sim.account is not None:
         result.privacy[EPSILON_OF_RUN] = sim.account.epsilon(progress.state.round_index)
     return result
+
+
+def rewind_to_best(progress: Progress) -> Progress:
+    """Return the progress as it was after the run's best round."""
+    assert progress.best is not None
+    state = progress.best.state
+    history = progress.history[: state.round_index]
+    records = progress.records[: state.round_index]
+    return progress._replace(state=state, history=history, records=records, best=None)
 
 
 def _list_client_scores(
@@ -191,6 +151,30 @@ def _list_client_scores(
     return tuple(rows)
 
 
+def copy_initial_model(sim: Simulation) -> nn.Module:
+    """Return the initial model in eval mode, as a copy that shares the run's frozen parameters."""
+    model = copy_sharing_frozen(sim.objective.evaluated)
+    if sim.strategy.mixing.exchanges is not None:
+        model = remove_class_means(model)
+    for name in sim.objective.spec.held:
+        model.get_parameter(name).requires_grad_(False)
+    return model
+
+
+def build_global_or_mean_model(sim: Simulation, state: RunState) -> nn.Module:
+    """Return the global model, or the mean of the clients' models, as a module in eval mode.
+
+    The module shares the run's frozen parameters.
+    """
+    model = copy_initial_model(sim)
+    with use_train_mode(model):
+        if sim.strategy.mixing.exchanges is None:
+            load_flat_vector(model, compute_consensus_model(sim, state), sim.objective.spec)
+        if is_present(sim.averaged_buffers):
+            load_flat_vector(model, state.server.buffers, sim.objective.layout.buffers)
+    return model
+
+
 def attach_scoring_record(result: Result, record: ScoringRecord) -> None:
     """Store on `result` and `result.best` how metrics interpret outputs, for their summaries."""
     for final_or_best in (result, result.best or result):
@@ -199,14 +183,6 @@ def attach_scoring_record(result: Result, record: ScoringRecord) -> None:
 
 class _RemoteClientParams(LazyRows):
     """The parameters of remote clients, [K, P]; all are fetched when the first row is read."""
-
-
-def get_lazy_client_params(sim: Simulation, state: RunState) -> Tensor | LazyRows:
-    """Return each client's parameters, [K, P]; remote ones are fetched only when they are read."""
-    if not (isinstance(sim.population, SitePopulation) and has_per_client_models(sim)):
-        return compute_client_models_lazily(sim, state)
-    fetch = cache(partial(compute_client_models_lazily, sim, state))
-    return _RemoteClientParams(np.arange(len(sim.clients)), lambda ids: fetch()[ids])
 
 
 def fetch_remote_client_params(result: Result) -> Result:
@@ -233,11 +209,9 @@ def get_client_sites(sim: AnySimulation) -> tuple[str, ...] | None:
 
 def summarize_sites(sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
     """Return the run summary's entries about remote client machines; {} for in-process clients."""
-    return (
-        sim.population.summarize_sites(sim, ledger)
-        if isinstance(sim.population, SitePopulation)
-        else {}
-    )
+    if not isinstance(sim.population, SitePopulation):
+        return {}
+    return sim.population.summarize_sites(sim, ledger)
 
 
 def get_node_devices(sim: AnySimulation) -> tuple[str, ...]:
@@ -269,7 +243,7 @@ def describe_optimization_settings(sim: AnySimulation) -> dict[str, Any]:
         if is_shipped_with_fedlocal(type(part)) and (decay := decay_of(part)):
             protocol["weight_decay"] = protocol.get("weight_decay", 0) + decay
     clipping = {"clip_norm": float(sim.objective.clip_norm or 0)}
-    weights = _describe_client_weighting(sim.strategy.mixing, sim.strategy.mixing.reads_losses)
+    weights = _describe_client_weighting(sim.strategy.mixing)
     return protocol | clipping | weights
 
 
@@ -317,16 +291,15 @@ def _describe_optimizer(client_optimizer: InnerOptimiser) -> dict[str, Any]:
     }
 
 
-def _describe_client_weighting(mixing: Mixing, reads_losses: bool) -> dict[str, str]:
+def _describe_client_weighting(mixing: Mixing) -> dict[str, str]:
     """Return how the aggregation rule `mixing` weights clients, as {"weights": name}.
 
     The name is "examples", "batch_size" or "uniform"; any other or unknown weighting gives {}.
-    `reads_losses` says that the strategy uses the clients' losses, which rules out "uniform".
     """
     if not is_shipped_with_fedlocal(type(mixing)):
         return {}
     if (weights := getattr(mixing, "weights", "")) in ("examples", "batch_size"):
         return {"weights": weights}
-    has_special_weights = reads_losses or Guarantee.EQUAL_WEIGHTS in mixing.breaks
+    has_special_weights = mixing.reads_losses or Guarantee.EQUAL_WEIGHTS in mixing.breaks
     is_plain = hasattr(mixing, "weights") or type(mixing).weigh is Mixing.weigh
     return {"weights": "uniform"} if is_plain and not has_special_weights else {}

@@ -1,4 +1,7 @@
-"""Store a private run's epsilon and delta in the metadata of its model files."""
+"""Write safetensors files, with a private run's epsilon and delta in their metadata.
+
+A file consists of the length of its header in 8 bytes, the header in JSON, and the tensors.
+"""
 
 import json
 import shutil
@@ -18,12 +21,13 @@ from fedlocal.utils.files.run_layout import REQUESTED_STEPS
 from fedlocal.utils.files.writing import write_atomically
 from fedlocal.utils.run_warnings import get_logger
 
+log = get_logger(__name__)
+
 METADATA_KEYS = ("fedlocal_epsilon", "fedlocal_delta")
 _CAVEAT_KEY = "fedlocal_caveat"
 _FORMAT_KEY = "fedlocal_format"
 # Key in the privacy report of the best round, whose choice depends on the later rounds too.
 EPSILON_OF_RUN = "epsilon_of_run"
-log = get_logger(__name__)
 
 
 class Guarantee(NamedTuple):
@@ -109,13 +113,13 @@ def save_tensors(
     """
 
     def write(draft: Path) -> None:
-        save_file(prepare_for_safetensors(tensors, path), draft)
+        save_file(_prepare_for_safetensors(tensors, path), draft)
         write_dp_guarantee(draft, guarantee)
 
     write_atomically(path, write)
 
 
-def prepare_for_safetensors(tensors: Mapping[str, Tensor], path: Path) -> dict[str, Tensor]:
+def _prepare_for_safetensors(tensors: Mapping[str, Tensor], path: Path) -> dict[str, Tensor]:
     """Return the tensors as safetensors accepts them: without shared memory or complex128.
 
     `path` only names the file in a warning.
@@ -145,11 +149,8 @@ def save_tensors_in_row_blocks(
 ) -> None:
     """Write tensors to a safetensors file block by block, without holding all rows in memory.
 
-    Args:
-        blocks: Consecutive slices of all tensors along their first axis, by tensor name.
-        total_rows: Total number of rows of each tensor.
-        path: The output file.
-        guarantee: Privacy epsilon and delta for the file's metadata, if any.
+    `blocks` are consecutive slices of all tensors along their first axis, by tensor name. Each is
+    serialized separately, and its bytes are copied to their offsets in the file.
     """
 
     def write(draft: Path) -> None:
@@ -159,7 +160,7 @@ def save_tensors_in_row_blocks(
                 rows = max(map(len, block.values()), default=0)
                 _write_row_block(
                     file,
-                    memoryview(save(prepare_for_safetensors(block, path))),
+                    memoryview(save(_prepare_for_safetensors(block, path))),
                     first_row=rows_written,
                     num_rows=rows,
                     total_rows=total_rows,
@@ -175,12 +176,7 @@ def _write_row_block(
 ) -> None:
     """Copy one block of rows to its offsets in a safetensors file, and write the file's header.
 
-    Args:
-        file: The file of all rows.
-        data: The block, serialized as a safetensors file.
-        first_row: Index of the block's first row among all rows.
-        num_rows: Number of rows in the block.
-        total_rows: Number of rows in the file.
+    `data` has `num_rows` of the file's `total_rows`, serialized as a safetensors file.
     """
     data_start = 8 + int.from_bytes(data[:8], "little")
     block_entries = json.loads(bytes(data[8:data_start]))

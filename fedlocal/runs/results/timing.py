@@ -88,19 +88,15 @@ def explain_clock_dependence(sim: AnySimulation) -> str:
         return "a deadline decided which clients replied, and after how many steps"
     if sim.strategy.period.reads_clock:
         return "the number of local steps depended on the simulated time"
-    if _may_read_seconds(sim.strategy.sampling):
+    sampling = sim.strategy.sampling
+    observes = type(sampling).observe is not Sampling.observe
+    if observes and find_method_owner_with_mixin(sampling, "observe", IgnoresSeconds) is None:
         return "client selection used the simulated seconds of each client"
     # The last hook, `measure`, cannot affect the training.
     hooks = RoundHooks._fields[:-1]
     if any(list_overridden_hooks(extension, *hooks) for extension in list_custom_extensions(sim)):
         return "an extension could read the simulated time"
     return ""
-
-
-def _may_read_seconds(sampling: Sampling) -> bool:
-    """Return whether a sampling may learn from the simulated seconds of a round."""
-    observes = type(sampling).observe is not Sampling.observe
-    return observes and find_method_owner_with_mixin(sampling, "observe", IgnoresSeconds) is None
 
 
 def summarize_workload(sim: AnySimulation) -> dict[str, Any]:
@@ -141,11 +137,23 @@ def _describe_workload(sim: Simulation) -> Workload:
     }
     links = strategy.mixing.links(0, len(sim.clients))
     models = max(formats.num_shared_models, 1)
+
+    trained = len(sim.start) + sim.objective.layout.personal.size
+    dtype = str(sim.start.dtype).removeprefix("torch.")
+    shapes = sorted(tuple(parameter.shape) for parameter in sim.objective.model.parameters())
+    digest = sha256(repr(shapes).encode()).hexdigest()[:8]
+    # The components that determine the cost of a local step.
+    parts = strategy.inner, *Chain(strategy.correction).parts, strategy.companion
+    step = [
+        type(one).__name__ for one in parts if one is not None and type(one) is not NoCorrection
+    ]
+    if sim.objective.private is not None:
+        step.append("privacy")
     return Workload(
-        model=_describe_model_size(sim),
+        model=f"{trained} trained {dtype} parameters (shapes {digest})",
         batch_size=",".join(map(str, np.unique(sim.batch_size or 0))),
         clients=len(sim.clients),
-        step="+".join(_iter_local_step_components(sim)),
+        step="+".join(step),
         uplink="+".join(_list_costly_compressors(strategy.uplink)),
         downlink="+".join(_list_costly_compressors(strategy.downlink)),
         has_states=state_bytes > 0,
@@ -168,30 +176,6 @@ def _describe_workload(sim: Simulation) -> Workload:
 def _count_bytes(tree: Tree) -> int:
     """Return the total size in bytes of all tensors in a nested structure."""
     return sum(tensor.nbytes for tensor in leaves(tree))
-
-
-def _describe_model_size(sim: Simulation) -> str:
-    """Return a text with the trained parameters' count and dtype, and a digest of all shapes."""
-    trained = len(sim.start) + sim.objective.layout.personal.size
-    dtype = str(sim.start.dtype).removeprefix("torch.")
-    shapes = sorted(tuple(parameter.shape) for parameter in sim.objective.model.parameters())
-    digest = sha256(repr(shapes).encode()).hexdigest()[:8]
-    return f"{trained} trained {dtype} parameters (shapes {digest})"
-
-
-def _iter_local_step_components(sim: Simulation) -> Iterator[str]:
-    """Yield the names of the components that determine the cost of a local training step.
-
-    These are the class names of the optimizer, the gradient corrections and the personalization
-    component, and "privacy" for DP-SGD.
-    """
-    strategy = sim.strategy
-    yield type(strategy.inner).__name__
-    for part in (*Chain(strategy.correction).parts, strategy.companion):
-        if part is not None and type(part) is not NoCorrection:
-            yield type(part).__name__
-    if sim.objective.private is not None:
-        yield "privacy"
 
 
 def _list_costly_compressors(compressor: Compressor) -> Iterator[str]:

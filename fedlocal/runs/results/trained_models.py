@@ -1,4 +1,9 @@
-"""Each client's trained, personalized or fine-tuned model, which a result computes on demand."""
+"""A result's global and per-client models, which are assembled or fine-tuned on demand.
+
+A run may share its frozen parameters with the model that it was given. Users change a trained model
+in place, for example by merging its adapters, and that must reach no other model. So these
+parameters are copied when the user asks for a model.
+"""
 
 from collections.abc import Iterator
 from copy import deepcopy
@@ -55,6 +60,8 @@ from fedlocal.vectors.trees import (
     take,
 )
 
+log = get_logger(__name__)
+
 # Whether clients have separate models "beside" a global model, "instead" of one, or not at all.
 Separate = Literal["", "beside", "instead"]
 
@@ -62,7 +69,6 @@ Separate = Literal["", "beside", "instead"]
 RoundsAndSteps = tuple[int, int]
 # How error messages refer to the client whose examples are used for fine-tuning.
 NEW_CLIENT = "the new client"
-log = get_logger(__name__)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -135,7 +141,7 @@ class TrainedModels:
         """Return these clients' personal parameters and buffers by name, each [S, ...]."""
         models, personal = self._gather_unshared(clients)
         named = {}
-        for spec, rows in iter_specs_and_flat_vectors(self.layout, models, personal):
+        for spec, rows in _iter_specs_and_flat_vectors(self.layout, models, personal):
             named |= spec.named(rows)
         return named
 
@@ -156,7 +162,7 @@ class TrainedModels:
         """
         if not self.has_local_client_models:
             return
-        model = copy_model_for_loading(self.model, self.layout)
+        model = _copy_model_for_loading(self.model, self.layout)
         for client in range(len(self.clients)):
             yield load_model_params(model, self.layout, *self.gather_client_parts(client))
 
@@ -218,15 +224,9 @@ def compute_personalized_models(
 ) -> tuple[Tensor, LocalParts]:
     """Compute S clients' final personalized models as an evaluation does, with any fine-tuning.
 
-    Args:
-        companion: The strategy's personalization component.
-        sim: The run, with the clients' examples; None if the result was pickled or copied.
-        ids: Client ids, [S].
-        states: Their states, every tensor [S, ...].
-        received_params: Shared parameters that each client would receive, [S, P].
-        parts: The personal parameters and buffers that complete `received_params`, every tensor [S,
-            ...].
-        run_length: Numbers of rounds and of local steps at the end of the run.
+    `ids` are the clients, [S], and `received_params` the shared parameters that each would receive,
+    [S, P]. Every tensor in `states` and in the personal `parts` is [S, ...]. `sim` is None if the
+    result was pickled or copied.
 
     Returns:
         The parameters of each personalized model, [S, P], and its personal parameters and buffers.
@@ -274,13 +274,8 @@ def fine_tune_model_copy(
 ) -> nn.Module:
     """Return a copy of a model that is fine-tuned on a new client's examples, in eval mode.
 
-    Args:
-        model: The model to start from.
-        sim: The simulation, which provides the loss, the optimizer and the batch size.
-        data: Inputs and targets of the new client.
-        steps: Number of plain local steps.
-        lr: Learning rate; None continues with that of the run.
-        run_length: Numbers of rounds and of local steps at the end of the run.
+    The `steps` are plain local steps on the inputs and targets `data`, with the loss, optimizer and
+    batch size of `sim`. If `lr` is None, they continue with the run's learning rate.
 
     Raises:
         ValueError: The examples do not fit the model.
@@ -321,14 +316,12 @@ def copy_model_with_params(
 ) -> nn.Module:
     """Return a copy of a model that is loaded with the values of flat vectors.
 
-    `params` holds the shared parameters, [P], and `parts` a client's personal parameters and
-    buffers, if any. `layout` maps the vectors to the model's tensors. Frozen parameters are shared
-    with `model`.
+    See `load_model_params` for the vectors. Frozen parameters are shared with `model`.
     """
-    return load_model_params(copy_model_for_loading(model, layout), layout, params, parts)
+    return load_model_params(_copy_model_for_loading(model, layout), layout, params, parts)
 
 
-def copy_model_for_loading(model: nn.Module, layout: Layout) -> nn.Module:
+def _copy_model_for_loading(model: nn.Module, layout: Layout) -> nn.Module:
     """Return a copy of a model to load trained tensors into; frozen parameters are not copied."""
     return copy_sharing_frozen(model, {name for spec in layout for name in spec.names})
 
@@ -343,12 +336,12 @@ def load_model_params(
     """
     # The model may have cached values of its earlier parameters.
     with use_train_mode(model):
-        for spec, values in iter_specs_and_flat_vectors(layout, params, parts):
+        for spec, values in _iter_specs_and_flat_vectors(layout, params, parts):
             load_flat_vector(model, values, spec)
     return model
 
 
-def iter_specs_and_flat_vectors(
+def _iter_specs_and_flat_vectors(
     layout: Layout, params: Tree, parts: LocalParts
 ) -> Iterator[tuple[ParamSpec, Tensor]]:
     """Yield each flat vector of a model with its tensor names and shapes, as (spec, vector).
