@@ -4,7 +4,6 @@ A change invalidates traces and the permission to pad batches. User code can cha
 `on_round`, so nothing is compared without it.
 """
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
@@ -28,7 +27,7 @@ from fedlocal.rounds.interfaces import Runner
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import View
 from fedlocal.utils.run_warnings import warn
-from fedlocal.vectors.trees import Tree, leaves
+from fedlocal.vectors.trees import leaves
 
 # The probe's number of examples, the standard deviation of its perturbation, and its random seed.
 PROBE_EXAMPLES = 8
@@ -45,13 +44,7 @@ class StaleTraceDetector:
     """
 
     def __init__(self, sim: Simulation, model: nn.Module, loss: Loss) -> None:
-        """Compute the reference gradient, with which later gradients are compared.
-
-        Args:
-            sim: The run.
-            model: The user's model; the run works on a copy.
-            loss: The user's loss.
-        """
+        """Compute the reference gradient. `model` and `loss` are the user's, not copies."""
         self._sim = sim
         self._model = model
         self._loss = loss
@@ -90,7 +83,9 @@ class StaleTraceDetector:
             RuntimeError: The loss is a module and has changed; the run computes with a copy of it.
         """
         self._warn_if_settings_changed()
-        if self._has_stopped_tracing or self._is_user_code_called(runner):
+        # If each step calls the user's objects, it sees any change to them.
+        is_eager = self._sim.objective.task is not None or getattr(runner, "calls_user_code", False)
+        if self._has_stopped_tracing or (is_eager and not isinstance(self._loss, nn.Module)):
             return
         reason = "there is not enough memory to detect changes between rounds"
         if self._reference:
@@ -118,11 +113,6 @@ class StaleTraceDetector:
                 " module"
             )
         return "a Python value that the local step reads changed between rounds"
-
-    def _is_user_code_called(self, runner: Runner) -> bool:
-        """Return whether each step calls the user's objects, and so sees any change to them."""
-        is_eager = self._sim.objective.task is not None or getattr(runner, "calls_user_code", False)
-        return is_eager and not isinstance(self._loss, nn.Module)
 
     def _warn_if_settings_changed(self) -> None:
         """Warn if a number or string attribute of the user's model changed since the last call."""
@@ -197,28 +187,21 @@ class StaleTraceDetector:
         batch = self._batch._replace(indices=rows, known=loss_context)
         gradient = objective.gradient(point, sim.initial_parts, batch)
         with sim.watch.trial(reports=False):
-            step = self._take_first_step(
-                point,
-                gradient.shared,
-                lambda at: objective.gradient(at, sim.initial_parts, batch).shared,
+            # The first local step of a client's first round, taken at `point`.
+            start = sim.start
+            correction = sim.strategy.correction
+            inner = sim.strategy.inner
+            control = correction.control(start)
+            state = correction.begin(correction.init(start), start, control, gradient.shared)
+            view = View(
+                start, control, lambda at: objective.gradient(at, sim.initial_parts, batch).shared
             )
+            direction = correction.correct(gradient.shared, point, state, view)
+            if isinstance(direction, tuple):
+                direction, _ = direction
+            optimizer_state = inner.begin(inner.init(start), inner.control(start))
+            step = inner.step(point, direction, optimizer_state, start.new_tensor(PROBE_STD))
         return [*leaves((tuple(gradient), step))]
-
-    def _take_first_step(
-        self, point: Tensor, grad: Tensor, gradient: Callable[[Tensor], Tensor]
-    ) -> Tree:
-        """Return the first local step of a client's first round, taken at `point`."""
-        start = self._sim.start
-        strategy = self._sim.strategy
-        correction = strategy.correction
-        inner = strategy.inner
-        control = correction.control(start)
-        state = correction.begin(correction.init(start), start, control, grad)
-        direction = correction.correct(grad, point, state, View(start, control, gradient))
-        if isinstance(direction, tuple):
-            direction, _ = direction
-        optimizer_state = inner.begin(inner.init(start), inner.control(start))
-        return inner.step(point, direction, optimizer_state, start.new_tensor(PROBE_STD))
 
 
 def read_scalar_module_attributes(model: nn.Module) -> dict[str, Any]:

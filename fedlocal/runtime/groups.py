@@ -1,9 +1,7 @@
 """Groups of clients that train at once under vmap: their size, padded inputs and vmap trial.
 
-Stack the work of a group of clients, with padding for different batch sizes and steps.
-
-`Client.step` hands the mask that is made here to `Objective.step`, which leaves padding out of the
-loss (`objective/steps/batch_loss.py`).
+A group's work is stacked with padding for different batch sizes and steps. `Client.step` hands the
+mask to `Objective.step`, which leaves padding out of the loss (`objective/steps/batch_loss.py`).
 """
 
 from collections.abc import Callable, Sequence
@@ -16,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule, Node
 
-from fedlocal.objective.gradients import Batch, FullBatch
+from fedlocal.objective.gradients import Batch
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.client.client import get_step_batch
 from fedlocal.rounds.interfaces import (
@@ -70,12 +68,8 @@ def choose_vmap_group_size(
 ) -> int:
     """Return how many clients train at once under vmap.
 
-    Args:
-        execution_mode: "vectorised" takes all, "sequential" one after another, "chunked" and "auto"
-            as many as fit into memory.
-        num_clients: Number of clients in a cohort.
-        measure_step_bytes: Function that measures the bytes of one client's step.
-        like: A tensor on the device whose memory budget applies.
+    The mode "vectorised" takes all of a cohort's `num_clients`, and "sequential" one after another.
+    "chunked" and "auto" take as many as fit into the memory budget of the device of `like`.
     """
     if execution_mode == "vectorised" or num_clients == 1:
         return num_clients
@@ -92,9 +86,7 @@ def choose_threaded_group_size(num_clients: int, flops_per_op: float) -> int | N
     Larger groups need fewer operator calls. The overhead of these calls matters for small
     operations, and the GIL keeps threads from overlapping it.
 
-    Args:
-        num_clients: Number of clients in a cohort.
-        flops_per_op: Mean FLOPs per operation in one client's training step.
+    `flops_per_op` is the mean over the operations of one client's training step.
 
     >>> [choose_threaded_group_size(20, cost) for cost in (1e5, 4e5, 3e6)]
     [4, 3, 1]
@@ -116,20 +108,15 @@ def split_into_groups(client_positions: IntArray, max_size: int) -> list[IntArra
 
     The sizes are nearly equal, since each distinct size is traced separately.
     """
-    return (
-        [client_positions]
-        if len(client_positions) <= max_size
-        else np.array_split(client_positions, -(-len(client_positions) // max_size))
-    )
+    if len(client_positions) <= max_size:
+        return [client_positions]
+    return np.array_split(client_positions, -(-len(client_positions) // max_size))
 
 
 def describe_vmap_groups(max_group_size: int, batchable_counts: Sequence[int]) -> str:
     """Describe how a round's clients are split into groups that train at once.
 
-    Args:
-        max_group_size: Maximum number of clients in a group.
-        batchable_counts: Size of each set of clients whose mini-batch shapes let them share a
-            group.
+    `batchable_counts` has the size of each set of clients that can share a group.
 
     >>> describe_vmap_groups(64, [64]), describe_vmap_groups(16, [64]), describe_vmap_groups(1, [8])
     ('vectorised: 64 clients at once', 'chunked: 4 groups of 16 clients', 'sequential: 8 clients')
@@ -171,16 +158,131 @@ def estimate_peak_bytes(graph: GraphModule) -> int:
 
 def _find_memory_owner(node: Node) -> Node:
     """Follow views and splits back to the graph node that owns the storage of a node's tensor."""
-    while node.target in VIEW_OPS or _is_split_view(node):
+    while (
+        node.target in VIEW_OPS
+        or node.target in SPLIT_OPS
+        or (node.target is getitem and node.all_input_nodes[0].target in SPLIT_OPS)
+    ):
         node = node.all_input_nodes[0]
     return node
 
 
-def _is_split_view(node: Node) -> bool:
-    """Return whether a graph node is a tensor split or one of its pieces, which are views."""
-    return node.target in SPLIT_OPS or (
-        node.target is getitem and node.all_input_nodes[0].target in SPLIT_OPS
+def pad_and_stack_round_inputs(
+    cohort_work: CohortWork, client_positions: IntArray, like: Tensor, can_pad: Callable[[], bool]
+) -> PaddedWork:
+    """Pad and stack the mini-batches, learning rates and other round inputs of G clients for vmap.
+
+    Per-step tensors are [steps, G, ...]. The caller ensures that the clients' mini-batches have
+    equal sizes or may be padded.
+
+    `like` has the run's dtype and device. `can_pad` returns whether a client's whole dataset may be
+    split into padded chunks, and is called only if the strategy needs full-batch gradients or
+    losses.
+    """
+    steps = cohort_work.steps[client_positions]
+    rates = torch.tensor(cohort_work.rates[client_positions, : steps.max()], dtype=like.dtype)
+    widths = np.array([cohort_work.indices[row].shape[1] for row in client_positions])
+    picked = (
+        slice(None)
+        if is_full_range(client_positions, len(cohort_work.clients))
+        else torch.from_numpy(client_positions)
     )
+
+    def stack(arrays: list[IntArray]) -> Tensor | tuple[()]:
+        return _pad_and_stack([arrays[row] for row in client_positions], like) if arrays else ()
+
+    # The seeds of the model's randomness, such as dropout, and the steps that train shared
+    # parameters. Both are [steps, G].
+    keys = shared = ()
+    if cohort_work.keys.size:
+        keys = torch.from_numpy(cohort_work.keys[client_positions, : steps.max()])
+        keys = _transpose_steps_first(keys).to(like.device)
+    if cohort_work.personal_steps:
+        shared = build_shared_step_mask(cohort_work, int(steps.max()), like)
+        shared = _transpose_steps_first(shared.repeat(len(client_positions), 1))
+    full_batch = ()
+    if cohort_work.full_batch:
+        examples = [cohort_work.full_batch[row] for row in client_positions]
+        full_keys = cohort_work.full_keys
+        full_keys = full_keys[client_positions] if full_keys.size else full_keys
+        full_batch = build_chunked_full_batch(examples, full_keys, like, can_pad)
+    return PaddedWork(
+        batches=Batch(
+            indices=_pad_and_stack([cohort_work.indices[row] for row in client_positions], like),
+            active=tree_map(_transpose_steps_first, _build_padding_mask(steps, like)),
+            draws=stack(cohort_work.draws),
+            key=keys,
+            shared=shared,
+            drawn=stack(cohort_work.drawn),
+        ),
+        mask=_build_padding_mask(widths, like),
+        rates=_transpose_steps_first(rates).to(like.device),
+        noise=cohort_work.noise[picked],
+        full_batch=full_batch,
+        label_counts=take(cohort_work.label_counts, picked),
+    )
+
+
+def group_by_batch_shape(cohort_work: CohortWork) -> list[IntArray]:
+    """Group the positions of a round's clients so that each group can be stacked without padding.
+
+    Clients in a group have the same mini-batch size. If the strategy reads whole datasets, as for
+    full-batch gradients, they also have the same number of examples.
+    """
+    widths = [[examples.shape[1] for examples in cohort_work.indices]]
+    if cohort_work.full_batch:
+        widths.append([len(examples) for examples in cohort_work.full_batch])
+    return group_equal_rows(np.array(widths, np.int64).T)
+
+
+def group_equal_rows(values: IntArray) -> list[IntArray]:
+    """Return one array of row indices for each distinct row of a 2D array."""
+    # Most runs have one group, and sorting takes a tenth of a millisecond.
+    if (values == values[0]).all():
+        return [np.arange(len(values))]
+    _, group_ids = np.unique(values, axis=0, return_inverse=True)
+    return [np.flatnonzero(group_ids.reshape(-1) == group) for group in range(group_ids.max() + 1)]
+
+
+def _transpose_steps_first(values: Tensor) -> Tensor:
+    """Transpose [clients, steps] to a new contiguous tensor [steps, clients].
+
+    Traced graphs are cached by input strides, so these must not depend on the number of steps. With
+    a single client, `contiguous()` would not ensure that.
+    """
+    return values.T.clone(memory_format=torch.contiguous_format)
+
+
+def is_full_range(rows: IntArray, count: int) -> bool:
+    """Return whether `rows` is 0..count - 1, so that a slice replaces a copy by index."""
+    return len(rows) == count and rows.tolist() == [*range(count)]
+
+
+def _pad_and_stack(arrays: list[IntArray], like: Tensor) -> Tensor:
+    """Zero-pad one array [steps, batch size, ...] per client, and stack them along axis 1.
+
+    The result is [max steps, clients, max batch size, ...], on the device of `like`.
+    """
+    steps, widths, *_ = map(max, zip(*[array.shape for array in arrays], strict=True))
+    if steps > 1 and all(len(array) == steps and array.strides[0] == 0 for array in arrays):
+        # Full batches, which all steps share.
+        first_step = _pad_and_stack([array[:1] for array in arrays], like)
+        return first_step.expand(steps, *first_step.shape[1:])
+    stacked = np.zeros((steps, len(arrays), widths, *arrays[0].shape[2:]), dtype=np.int64)
+    for row, client_array in enumerate(arrays):
+        stacked[: client_array.shape[0], row, : client_array.shape[1]] = client_array
+    return torch.from_numpy(stacked).to(like.device)
+
+
+def _build_padding_mask(lengths: IntArray, like: Tensor) -> Tensor | tuple[()]:
+    """Return a mask whose row i is True in its first `lengths[i]` entries, on `like`'s device.
+
+    Returns () if all lengths are equal, since nothing is padded then.
+    """
+    longest = lengths.max()
+    if (lengths == longest).all():
+        return ()
+    return torch.from_numpy(np.arange(longest) < lengths[:, None]).to(like.device)
 
 
 class NotBatchable(Exception):
@@ -195,11 +297,8 @@ def find_batching_obstacle(
 ) -> str:
     """Try a one-step round under `torch.vmap`; return why it fails, or "" if it works.
 
-    Args:
-        client: The client-side computations of a round.
-        states: States of the G test clients (one or two), every tensor [G, ...].
-        broadcast: The models and other values that these clients receive from the server.
-        work: Their mini-batches and learning rates; per-step tensors are [steps, G, ...].
+    The trial has G clients, one or two. Every tensor of `states` is [G, ...], and the per-step
+    tensors of `work` are [steps, G, ...].
 
     Raises:
         Exception: Any error that computing a client's gradient raises without vmap.
@@ -247,11 +346,8 @@ def _run_one_step_trial_round(
 def find_gradient_vmap_obstacle(gradient: Callable[..., Tree], inputs: Tree, precision: str) -> str:
     """Return why `torch.vmap(gradient)` fails or disagrees with a plain loop; "" if it agrees.
 
-    Args:
-        gradient: Function that computes one client's gradient.
-        inputs: Its arguments for G clients, every tensor [G, ...]; the first is the model.
-        precision: Precision of the computation ("full", "tf32" or "bf16"), which sets the
-            tolerance.
+    `gradient` computes one client's gradient. `inputs` are its arguments for G clients, every
+    tensor [G, ...], beginning with the model. `precision` sets the tolerance.
     """
     sequential = [gradient(*take(inputs, row)) for row in range(len(inputs[0]))]
     try:
@@ -279,153 +375,3 @@ def _are_gradients_close(actual: Tensor, expected: Tensor, precision: str) -> bo
         return True
     tolerance = torch.finfo(compute_dtype).eps ** 0.5 * max(float(expected.abs().max()), 1e-30)
     return bool(((actual - expected).abs() <= tolerance).all())
-
-
-def pad_and_stack_round_inputs(
-    cohort_work: CohortWork, client_positions: IntArray, like: Tensor, can_pad: Callable[[], bool]
-) -> PaddedWork:
-    """Pad and stack the mini-batches, learning rates and other round inputs of G clients for vmap.
-
-    Per-step tensors are [steps, G, ...]. The caller ensures that the clients' mini-batches have
-    equal sizes or may be padded.
-
-    Args:
-        cohort_work: The round's inputs for all selected clients.
-        client_positions: Positions in `cohort_work` of the clients to stack, [G].
-        like: Tensor with the dtype and device of the run.
-        can_pad: Returns whether a client's whole dataset may be split into padded chunks. It is
-            called only if the strategy needs full-batch gradients or losses.
-    """
-    steps = cohort_work.steps[client_positions]
-    rates = torch.tensor(cohort_work.rates[client_positions, : steps.max()], dtype=like.dtype)
-    widths = np.array([cohort_work.indices[row].shape[1] for row in client_positions])
-    picked = (
-        slice(None)
-        if is_full_range(client_positions, len(cohort_work.clients))
-        else torch.from_numpy(client_positions)
-    )
-    return PaddedWork(
-        batches=Batch(
-            indices=_pad_and_stack([cohort_work.indices[row] for row in client_positions], like),
-            active=tree_map(_transpose_steps_first, _build_padding_mask(steps, like)),
-            draws=_pad_and_stack([cohort_work.draws[row] for row in client_positions], like)
-            if cohort_work.draws
-            else (),
-            key=_stack_step_seeds(cohort_work, client_positions, like)
-            if cohort_work.keys.size
-            else (),
-            shared=_mark_shared_param_steps(cohort_work, client_positions, like)
-            if cohort_work.personal_steps
-            else (),
-            drawn=_pad_and_stack([cohort_work.drawn[row] for row in client_positions], like)
-            if cohort_work.drawn
-            else (),
-        ),
-        mask=_build_padding_mask(widths, like),
-        rates=_transpose_steps_first(rates).to(like.device),
-        noise=cohort_work.noise[picked],
-        full_batch=_stack_full_batch_indices(cohort_work, client_positions, like, can_pad)
-        if cohort_work.full_batch
-        else (),
-        label_counts=take(cohort_work.label_counts, picked),
-    )
-
-
-def group_by_batch_shape(cohort_work: CohortWork) -> list[IntArray]:
-    """Group the positions of a round's clients so that each group can be stacked without padding.
-
-    Clients in a group have the same mini-batch size. If the strategy reads whole datasets, as for
-    full-batch gradients, they also have the same number of examples.
-    """
-    widths = [[examples.shape[1] for examples in cohort_work.indices]]
-    if cohort_work.full_batch:
-        widths.append([len(examples) for examples in cohort_work.full_batch])
-    return group_equal_rows(np.array(widths, np.int64).T)
-
-
-def group_equal_rows(values: IntArray) -> list[IntArray]:
-    """Return one array of row indices for each distinct row of a 2D array."""
-    # Most runs have one group, and sorting takes a tenth of a millisecond.
-    if (values == values[0]).all():
-        return [np.arange(len(values))]
-    _, group_ids = np.unique(values, axis=0, return_inverse=True)
-    return [np.flatnonzero(group_ids.reshape(-1) == group) for group in range(group_ids.max() + 1)]
-
-
-def _stack_full_batch_indices(
-    cohort_work: CohortWork, client_positions: IntArray, like: Tensor, can_pad: Callable[[], bool]
-) -> FullBatch:
-    """Stack all example indices of the clients at `client_positions`, for full-batch gradients.
-
-    `like` gives the device. `can_pad` returns whether the examples may be split into padded chunks.
-    """
-    keys = (
-        cohort_work.full_keys[client_positions]
-        if cohort_work.full_keys.size
-        else cohort_work.full_keys
-    )
-    return build_chunked_full_batch(
-        [cohort_work.full_batch[row] for row in client_positions], keys, like, can_pad
-    )
-
-
-def _stack_step_seeds(cohort_work: CohortWork, client_positions: IntArray, like: Tensor) -> Tensor:
-    """Return per-step seeds of the model's randomness, such as dropout, for `client_positions`.
-
-    The result is [max steps, clients], on the device of `like`.
-    """
-    longest = cohort_work.steps[client_positions].max()
-    return _transpose_steps_first(
-        torch.from_numpy(cohort_work.keys[client_positions, :longest])
-    ).to(like.device)
-
-
-def _mark_shared_param_steps(plan: CohortWork, client_positions: IntArray, like: Tensor) -> Tensor:
-    """Return which local steps train the shared parameters, for the clients at `client_positions`.
-
-    The first `plan.personal_steps` steps train only personal parameters, and are False. The mask is
-    [max steps, clients], on the device of `like`.
-    """
-    mask = build_shared_step_mask(plan, int(plan.steps[client_positions].max()), like)
-    return _transpose_steps_first(mask.repeat(len(client_positions), 1))
-
-
-def _transpose_steps_first(values: Tensor) -> Tensor:
-    """Transpose [clients, steps] to a new contiguous tensor [steps, clients].
-
-    Traced graphs are cached by input strides, so these must not depend on the number of steps. With
-    a single client, `contiguous()` would not ensure that.
-    """
-    return values.T.clone(memory_format=torch.contiguous_format)
-
-
-def is_full_range(rows: IntArray, count: int) -> bool:
-    """Return whether `rows` is 0..count - 1, so that a slice replaces a copy by index."""
-    return len(rows) == count and rows.tolist() == [*range(count)]
-
-
-def _pad_and_stack(arrays: list[IntArray], like: Tensor) -> Tensor:
-    """Zero-pad one array [steps, batch size, ...] per client, and stack them along axis 1.
-
-    The result is [max steps, clients, max batch size, ...], on the device of `like`.
-    """
-    steps, widths, *_ = map(max, zip(*[array.shape for array in arrays], strict=True))
-    if steps > 1 and all(len(array) == steps and array.strides[0] == 0 for array in arrays):
-        # Full batches, which all steps share.
-        first_step = _pad_and_stack([array[:1] for array in arrays], like)
-        return first_step.expand(steps, *first_step.shape[1:])
-    stacked = np.zeros((steps, len(arrays), widths, *arrays[0].shape[2:]), dtype=np.int64)
-    for row, client_array in enumerate(arrays):
-        stacked[: client_array.shape[0], row, : client_array.shape[1]] = client_array
-    return torch.from_numpy(stacked).to(like.device)
-
-
-def _build_padding_mask(lengths: IntArray, like: Tensor) -> Tensor | tuple[()]:
-    """Return a mask whose row i is True in its first `lengths[i]` entries, on `like`'s device.
-
-    Returns () if all lengths are equal, since nothing is padded then.
-    """
-    longest = lengths.max()
-    if (lengths == longest).all():
-        return ()
-    return torch.from_numpy(np.arange(longest) < lengths[:, None]).to(like.device)

@@ -1,9 +1,8 @@
 """The runtime of a run whose clients train in one batch with those of other runs.
 
-Scheduling of stacked runs: each proceeds until its clients train, then all train at once.
-
-A run is plain code. It waits in a greenlet, which is a call stack of its own within the thread: one
-runs at a time, in a fixed order, and a signal or a setting of the thread reaches all of them.
+Each run proceeds until its clients train, and then all train at once. A run is plain code. It waits
+in a greenlet, which is a call stack of its own within the thread: one runs at a time, in a fixed
+order, and a signal or a setting of the thread reaches all of them.
 """
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
@@ -127,11 +126,7 @@ class BatchedRunner:
 class CohortTrainingRequest(NamedTuple):
     """A run's request to `SweepBatcher` to train the S clients of its current round.
 
-    Attributes:
-        runner: The requesting runner.
-        states: The clients' states, every tensor [S, ...].
-        broadcast: What the clients receive, every tensor [S, ...].
-        work: The clients' mini-batches and learning rates.
+    Every tensor in `states` and `broadcast` is [S, ...].
     """
 
     runner: BatchedRunner
@@ -150,16 +145,16 @@ def run_in_lockstep[T](
     Each function runs until it calls `submit_and_wait` or returns. All pending requests are then
     answered in one call, and the functions continue. This lets a sweep batch its runs' training.
 
-    Args:
-        runs: The functions to run.
-        answer_requests: Maps the list of pending requests to their answers. An answer that is an
-            exception is raised in the waiting function.
-        before_turn: Called with a function's context variables, before that function continues.
+    `answer_requests` maps the pending requests to their answers; an exception among them is raised
+    in the waiting function. `before_turn` is called in a function's context before it continues.
 
     Raises:
         BaseException: Any exception of a function; the other functions are then aborted.
     """
-    stacks = [_create_greenlet(run) for run in runs]
+    # The first switch passes a value too, which a run ignores.
+    stacks = [greenlet(lambda start, run=run: run()) for run in runs]
+    for stack in stacks:
+        stack.gr_context = copy_context()
     results: dict[int, T] = {}
     answers: dict[int, Any] = dict.fromkeys(range(len(runs)))
     try:
@@ -190,14 +185,6 @@ def submit_and_wait(request: Any) -> Any:
     if isinstance(answer, Exception):
         raise answer
     return answer
-
-
-def _create_greenlet(run: Callable[[], Any]) -> greenlet:
-    """Create an unstarted greenlet that calls `run` with a copy of the context variables."""
-    # The first switch passes a value too, which the run ignores.
-    stack = greenlet(lambda start: run())
-    stack.gr_context = copy_context()
-    return stack
 
 
 class VaryingAndFixedSettings(NamedTuple):
@@ -256,24 +243,20 @@ def _iter_nested_fields(owner: Any, path: FieldPath) -> Iterator[tuple[FieldPath
     if owner is None:
         return
     varying_names = owner.batched_fields if isinstance(owner, Component) else ()
-    for name in _list_attribute_names(owner):
+    names = [field.name for field in fields(owner)]
+    if not is_in_fedlocal_package(type(owner)):
+        # A custom `__init__` may set further attributes.
+        others = [name for name in getattr(owner, "__dict__", ()) if name not in names]
+        names += [
+            n for n in others if not isinstance(getattr(type(owner), n, None), cached_property)
+        ]
+    for name in names:
         value = getattr(owner, name)
         field_path = (*path, name)
         if is_dataclass(value) and not isinstance(value, type):
             yield from _iter_nested_fields(value, field_path)
         else:
             yield field_path, value, name in varying_names
-
-
-def _list_attribute_names(owner: Any) -> list[str]:
-    """Return the names of a dataclass's fields, and of attributes set by a custom `__init__`."""
-    names = [field.name for field in fields(owner)]
-    if is_in_fedlocal_package(type(owner)):
-        return names
-    others = (name for name in getattr(owner, "__dict__", ()) if name not in names)
-    return names + [
-        n for n in others if not isinstance(getattr(type(owner), n, None), cached_property)
-    ]
 
 
 def _fingerprint_value(value: Any) -> Hashable:

@@ -1,4 +1,4 @@
-"""Training of the clients of several runs as one batch."""
+"""Train the clients of several runs of a sweep as one batch."""
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -33,69 +33,7 @@ TrainingResult = tuple[ClientState, Upload]
 Outcome = TrainingResult | Exception | None
 # Settings, by name, that must be equal for runs to share a batch.
 GroupKey = tuple[tuple[str, Hashable], ...]
-DATA_SETTING_NAME = "the examples or frozen parameters"
 _UNSTACKED = "run one by one, slower but with the same results"
-
-
-@dataclass(frozen=True, eq=False)
-class MultiRunClient:
-    """Wraps a `Client` so that clients of runs with different hyperparameters share a vmap batch.
-
-    Each client's state is a pair: its run's hyperparameter values, and its ordinary state.
-
-    Attributes:
-        client: The client-side training logic of one run, which serves as the template.
-        paths: Attribute paths of the differing hyperparameters in the strategy, such as ("inner",
-            "lr").
-    """
-
-    client: Client
-    paths: tuple[FieldPath, ...]
-
-    @property
-    def gradients(self) -> Gradients:
-        """Gradient functions of the objective, which all runs share."""
-        return self.client.gradients
-
-    def keeps_model(self, state: Tree) -> bool:
-        """See `Client.keeps_model`."""
-        return self.client.keeps_model(state[1])
-
-    def parts(self, state: Tree, broadcast: Broadcast) -> LocalParts:
-        """See `Client.parts`."""
-        return self.client.parts(state[1], broadcast)
-
-    def begin(self, state: Tree, broadcast: Broadcast, work: PaddedWork) -> tuple[Tree, LocalState]:
-        """See `Client.begin`."""
-        hyperparameters, client_state = state
-        at_start, local = self._bind_hyperparameters(hyperparameters).begin(
-            client_state, broadcast, work
-        )
-        return (hyperparameters, at_start), local
-
-    def step(
-        self, local: LocalState, at_start: Tree, batch: Batch, control: Tree, lr: Tensor
-    ) -> LocalState:
-        """See `Client.step`."""
-        hyperparameters, round_start = at_start
-        return self._bind_hyperparameters(hyperparameters).step(
-            local, round_start, batch, control, lr
-        )
-
-    def end(
-        self, state: Tree, at_start: Tree, local: LocalState, control: Tree, work: PaddedWork
-    ) -> tuple[ClientState, Upload]:
-        """See `Client.end`; the returned state omits the hyperparameters."""
-        hyperparameters, round_start = at_start
-        return self._bind_hyperparameters(hyperparameters).end(
-            state[1], round_start, local, control, work
-        )
-
-    def _bind_hyperparameters(self, values: Any) -> Client:
-        """Return the client with these hyperparameter values in its strategy."""
-        return replace(
-            self.client, strategy=replace_hyperparameters(self.client.strategy, self.paths, values)
-        )
 
 
 @dataclass
@@ -124,9 +62,14 @@ class SweepBatcher:
         """
         groups: dict[GroupKey, list[int]] = {}
         for index, training in enumerate(trainings):
+            one = take((training.states, training.broadcast, training.work.noise), 0)
             key = (
-                *build_run_compatibility_key(training),
-                (DATA_SETTING_NAME, self._find_dataset_index(training)),
+                *training.runner.group_key.items(),
+                ("the layout of client states", build_shape_key(one)),
+                ("correction.reads_all_data", bool(training.work.full_batch)),
+                ("the tracing of steps", training.runner.status.reason),
+                ("augment", bool(training.work.draws)),
+                ("the examples or frozen parameters", self._find_dataset_index(training)),
             )
             groups.setdefault(key, []).append(index)
         outcomes: list[Outcome] = [None] * len(trainings)
@@ -157,7 +100,13 @@ class SweepBatcher:
         common = tuple((path, value) for path, value in per_run[0].items() if path not in paths)
         runner_key = key, paths, common
         if runner_key not in self.runners:
-            self.runners[runner_key] = _create_multi_run_runner(members, paths)
+            longest = max((member.run_size for member in members), key=lambda ahead: ahead.steps)
+            ahead = longest._replace(clients=sum(member.run_size.clients for member in members))
+            runtime = members[0].runtime
+            client = MultiRunClient(members[0].client, paths)
+            self.runners[runner_key] = VmappedRunner(
+                runtime.alone, client, ahead, TraceStatus(runtime.objective)
+            )
         runner = self.runners[runner_key]
         if runner is None:
             return unstacked
@@ -231,31 +180,65 @@ class SweepBatcher:
                 member.warning_log.extend({f"{_UNSTACKED}: {reason}": LOG_CATEGORY})
 
 
-def _create_multi_run_runner(
-    run_runners: Sequence[BatchedRunner], hyperparameter_paths: tuple[FieldPath, ...]
-) -> VmappedRunner:
-    """Create a runner that trains the clients of several runs in one vmap batch.
+@dataclass(frozen=True, eq=False)
+class MultiRunClient:
+    """Wraps a `Client` so that clients of runs with different hyperparameters share a vmap batch.
 
-    `run_runners` has each run's own runner. `hyperparameter_paths` are the attribute paths of the
-    strategy's hyperparameters that differ between the runs.
+    Each client's state is a pair: its run's hyperparameter values, and its ordinary state.
+
+    Attributes:
+        client: The client-side training logic of one run, which serves as the template.
+        paths: Attribute paths of the differing hyperparameters in the strategy, such as ("inner",
+            "lr").
     """
-    longest = max((member.run_size for member in run_runners), key=lambda ahead: ahead.steps)
-    ahead = longest._replace(clients=sum(member.run_size.clients for member in run_runners))
-    runtime = run_runners[0].runtime
-    client = MultiRunClient(run_runners[0].client, hyperparameter_paths)
-    return VmappedRunner(runtime.alone, client, ahead, TraceStatus(runtime.objective))
 
+    client: Client
+    paths: tuple[FieldPath, ...]
 
-def build_run_compatibility_key(request: CohortTrainingRequest) -> GroupKey:
-    """Return the (name, value) pairs that must match for runs of a sweep to train in one batch."""
-    one = take((request.states, request.broadcast, request.work.noise), 0)
-    return (
-        *request.runner.group_key.items(),
-        ("the layout of client states", build_shape_key(one)),
-        ("correction.reads_all_data", bool(request.work.full_batch)),
-        ("the tracing of steps", request.runner.status.reason),
-        ("augment", bool(request.work.draws)),
-    )
+    @property
+    def gradients(self) -> Gradients:
+        """Gradient functions of the objective, which all runs share."""
+        return self.client.gradients
+
+    def keeps_model(self, state: Tree) -> bool:
+        """See `Client.keeps_model`."""
+        return self.client.keeps_model(state[1])
+
+    def parts(self, state: Tree, broadcast: Broadcast) -> LocalParts:
+        """See `Client.parts`."""
+        return self.client.parts(state[1], broadcast)
+
+    def begin(self, state: Tree, broadcast: Broadcast, work: PaddedWork) -> tuple[Tree, LocalState]:
+        """See `Client.begin`."""
+        hyperparameters, client_state = state
+        at_start, local = self._bind_hyperparameters(hyperparameters).begin(
+            client_state, broadcast, work
+        )
+        return (hyperparameters, at_start), local
+
+    def step(
+        self, local: LocalState, at_start: Tree, batch: Batch, control: Tree, lr: Tensor
+    ) -> LocalState:
+        """See `Client.step`."""
+        hyperparameters, round_start = at_start
+        return self._bind_hyperparameters(hyperparameters).step(
+            local, round_start, batch, control, lr
+        )
+
+    def end(
+        self, state: Tree, at_start: Tree, local: LocalState, control: Tree, work: PaddedWork
+    ) -> tuple[ClientState, Upload]:
+        """See `Client.end`; the returned state omits the hyperparameters."""
+        hyperparameters, round_start = at_start
+        return self._bind_hyperparameters(hyperparameters).end(
+            state[1], round_start, local, control, work
+        )
+
+    def _bind_hyperparameters(self, values: Any) -> Client:
+        """Return the client with these hyperparameter values in its strategy."""
+        return replace(
+            self.client, strategy=replace_hyperparameters(self.client.strategy, self.paths, values)
+        )
 
 
 def _list_differing_keys(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:

@@ -1,16 +1,12 @@
-"""Replace a traced graph's convolutions by faster algorithms: matrix products, and Winograd's.
+"""Replace a traced graph's convolutions of many channels by faster algorithms.
 
-Convolutions of many channels on very small images, computed as matrix products.
+On very small images, as in the last layers of a ResNet on 32x32 images, they become matrix
+products. oneDNN reorders all weights at every call and multiplies the padding, which on an image of
+one pixel meets eight ninths of a 3x3 kernel.
 
-oneDNN reorders all weights at every call and multiplies the padding, which on an image of one pixel
-meets eight ninths of a 3x3 kernel. The last layers of a ResNet on 32x32 images are of this kind.
-Results differ by rounding.
-
-3x3 convolutions of many channels, computed by Winograd's algorithm F(2x2, 3x3).
-
-A tile of 2x2 output pixels takes 16 multiplications in place of 36 for each pair of channels. Tiles
-and kernels are transformed, multiplied as 16 matrices, and transformed back. Results differ by
-rounding.
+Other 3x3 convolutions use Winograd's algorithm F(2x2, 3x3), in which a tile of 2x2 output pixels
+takes 16 multiplications in place of 36 for each pair of channels. Tiles and kernels are
+transformed, multiplied as 16 matrices, and transformed back. Results of both differ by rounding.
 
 Reference: Lavin, Gray. Fast Algorithms for Convolutional Neural Networks. 2016.
 https://arxiv.org/abs/1509.09308
@@ -68,7 +64,7 @@ class ConvolutionGeometry(NamedTuple):
     padding: Pair
 
 
-def replace_convolutions(
+def _replace_convolutions(
     graph: GraphModule,
     is_faster: Callable[[ConvolutionGeometry], bool],
     forward_fn: Callable[..., Tensor],
@@ -95,26 +91,18 @@ def replace_convolutions(
         arguments: Any = node.args
         if node.target is aten.convolution.default:
             x, weight, bias, *options = arguments
-            if (geometry := _read_convolution_geometry(node, weight, *options[:4])) and is_faster(
-                geometry
-            ):
+            geometry = _read_convolution_geometry(node, weight, *options[:4])
+            if geometry and is_faster(geometry):
                 node.target = forward_fn
                 node.args = x, weight, bias, _choose_output_memory_format(x, node), *options[:2]
         else:
             grad, x, weight, _, *options, wanted = arguments
-            if (geometry := _read_convolution_geometry(grad, weight, *options[:4])) and is_faster(
-                geometry
-            ):
+            geometry = _read_convolution_geometry(grad, weight, *options[:4])
+            if geometry and is_faster(geometry):
                 grad_x = next((user for user in node.users if user.args[1] == 0), x)
+                layout = _choose_output_memory_format(x, grad_x)
                 node.target = backward_fn
-                node.args = (
-                    grad,
-                    x,
-                    weight,
-                    wanted,
-                    _choose_output_memory_format(x, grad_x),
-                    *options[:2],
-                )
+                node.args = grad, x, weight, wanted, layout, *options[:2]
     graph.recompile()
 
 
@@ -133,10 +121,11 @@ def _read_convolution_geometry(
         and {*dilation} == {1}
         and not transposed
     )
-    weight_shape = weight.meta["val"].shape
     if not is_ordinary:
         return None
-    return ConvolutionGeometry(images.shape, weight_shape, tuple(stride), tuple(padding))
+    return ConvolutionGeometry(
+        images.shape, weight.meta["val"].shape, tuple(stride), tuple(padding)
+    )
 
 
 def _choose_output_memory_format(x: Node, result: Node) -> torch.memory_format:
@@ -153,7 +142,7 @@ def _choose_output_memory_format(x: Node, result: Node) -> torch.memory_format:
 
 def use_matmul_convolutions(graph: GraphModule) -> None:
     """Replace convolutions of many channels on tiny images, and their gradients, by matmuls."""
-    replace_convolutions(graph, _is_matmul_faster, _convolve_by_matmul, _conv_backward_by_matmul)
+    _replace_convolutions(graph, _is_matmul_faster, _convolve_by_matmul, _conv_backward_by_matmul)
 
 
 def _is_matmul_faster(geometry: ConvolutionGeometry) -> bool:
@@ -237,7 +226,7 @@ def use_winograd_convolutions(graph: GraphModule) -> None:
 
     This applies only with many channels, stride and padding 1, and an even image height and width.
     """
-    replace_convolutions(
+    _replace_convolutions(
         graph, _is_winograd_faster, _convolve_by_winograd, _conv_backward_by_winograd
     )
 

@@ -58,12 +58,7 @@ def supports_cuda_graphs(device: torch.device) -> bool:
 
 
 class _CapturedStep(NamedTuple):
-    """A local step captured as a CUDA graph.
-
-    Attributes:
-        replay: Launches the graph.
-        buffers: The static input tensor of each argument.
-    """
+    """A local step as a CUDA graph: its launch, and the static input tensor of each argument."""
 
     replay: Callable[[], None]
     buffers: list[Tensor]
@@ -132,7 +127,15 @@ class CudaGraphStepLoop:
                 self._graphs[key] = self._capture_graph(step, arguments)
             except Exception as error:
                 # An error of the step itself is raised again when it runs without a graph.
-                self._disable_capture(shorten_error(error))
+                self.obstacle = shorten_error(error)
+                log.warning(
+                    "the local step could not be captured as a CUDA graph, and runs without"
+                    " one: %s",
+                    self.obstacle,
+                )
+                self._has_failed = True
+                self._graphs.clear()
+                self._buffers.clear()
         return self._graphs.get(key)
 
     def _capture_graph(self, step: TracedGpuStep, arguments: list[Tensor]) -> _CapturedStep:
@@ -141,9 +144,12 @@ class CudaGraphStepLoop:
         if self._stream is None:
             self._pool = cuda.graph_pool_handle()
             self._stream = cuda.Stream()
-        buffers = [
-            self._get_input_buffer(place, like).copy_(like) for place, like in enumerate(arguments)
-        ]
+        buffers = list[Tensor]()
+        for position, like in enumerate(arguments):
+            key = position, like.shape, like.dtype
+            if key not in self._buffers:
+                self._buffers[key] = torch.empty_like(like, memory_format=torch.contiguous_format)
+            buffers.append(self._buffers[key].copy_(like))
         state = buffers[: step.result_count]
         graph = cuda.CUDAGraph()
         with _use_stream(cuda, self._stream), _pause_garbage_collection():
@@ -161,23 +167,6 @@ class CudaGraphStepLoop:
             raise RuntimeError("its replay gives different results")
         return _CapturedStep(graph.replay, buffers)
 
-    def _get_input_buffer(self, position: int, like: Tensor) -> Tensor:
-        """Return the static input buffer for an argument position, shape and dtype."""
-        key = position, like.shape, like.dtype
-        if key not in self._buffers:
-            self._buffers[key] = torch.empty_like(like, memory_format=torch.contiguous_format)
-        return self._buffers[key]
-
-    def _disable_capture(self, reason: str) -> None:
-        """Free all graphs, and capture no more."""
-        log.warning(
-            "the local step could not be captured as a CUDA graph, and runs without one: %s", reason
-        )
-        self._has_failed = True
-        self.obstacle = reason
-        self._graphs.clear()
-        self._buffers.clear()
-
 
 def _is_replay_close(replayed: Tensor, expected: Tensor, before: Tensor) -> bool:
     """Return whether a step replayed from a CUDA graph approximately matches the ordinary step.
@@ -185,11 +174,6 @@ def _is_replay_close(replayed: Tensor, expected: Tensor, before: Tensor) -> bool
     An entry is a mismatch if its error exceeds 1 % of its update, `expected - before`. The check
     passes if the number of mismatches is at most half the number of updated entries. It is lenient
     because atomic additions round differently at each call, which Adam amplifies in tiny gradients.
-
-    Args:
-        replayed: A state tensor after the replayed step.
-        expected: The same tensor after the ordinary step.
-        before: The same tensor before the step.
     """
     replayed, expected, before = (t.float().nan_to_num() for t in (replayed, expected, before))
     change = (expected - before).abs()
@@ -206,12 +190,7 @@ def _replay_steps(
 ) -> list[Tensor]:
     """Replay a CUDA graph once per local step, and return the tensors of the final state.
 
-    Args:
-        graph: The captured step.
-        argument_is_read: Whether the step reads each argument; the other arguments are not copied.
-        state: State before the first step.
-        per_step: Inputs with one row per step.
-        constant_inputs: Inputs that all steps share.
+    `per_step` has one row per step. Only the arguments marked in `argument_is_read` are copied.
     """
     state_end = len([*leaves(state)])
     shared_start = len([*leaves((state, per_step))])
@@ -298,28 +277,24 @@ def build_traced_gpu_step(graph: GraphModule, compiled: FlatFunction | None) -> 
     obstacle = _find_cuda_graph_obstacle(graph)
     reads = [bool(node.users) for node in graph.graph.find_nodes(op="placeholder")]
     constants = [getattr(graph, str(node.target)) for node in graph.graph.find_nodes(op="get_attr")]
-    forward, in_place = (compiled, compiled) if compiled else _build_pure_and_in_place_steps(graph)
+    if compiled:
+        forward = in_place = compiled
+    else:
+        enforce_kernel_input_strides(graph)
+        remove_convolution_copies(graph)
+        hoist_ops_before_splits(graph)
+        fold_constants(graph)
+        # The copy shares the constants.
+        overwriting = GraphModule(graph, deepcopy(graph.graph))
+        _rewrite_updates_in_place(overwriting)
+        substitute_fast_functions(graph)
+        substitute_fast_functions(overwriting)
+        forward = graph.forward
+        in_place = overwriting.forward
     results = len(_pair_state_inputs_and_outputs(graph))
     return TracedGpuStep(
         forward, partial(_step_in_place, in_place), results, reads, constants, obstacle
     )
-
-
-def _build_pure_and_in_place_steps(graph: GraphModule) -> tuple[FlatFunction, FlatFunction]:
-    """Optimize a traced training step for a GPU, and return two functions that run it.
-
-    The first leaves its inputs unchanged. The second overwrites its state inputs where it can.
-    """
-    enforce_kernel_input_strides(graph)
-    remove_convolution_copies(graph)
-    hoist_ops_before_splits(graph)
-    fold_constants(graph)
-    # The copy shares the constants.
-    in_place = GraphModule(graph, deepcopy(graph.graph))
-    _rewrite_updates_in_place(in_place)
-    substitute_fast_functions(graph)
-    substitute_fast_functions(in_place)
-    return graph.forward, in_place.forward
 
 
 def _step_in_place(step: FlatFunction, *tensors: Tensor) -> None:

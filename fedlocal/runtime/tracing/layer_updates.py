@@ -1,13 +1,4 @@
-"""Graph passes on the parts of a flat vector: its layers, its slices and their concatenation.
-
-Where activations are small, concatenating the gradients is a fifth of a GPU's memory traffic. Each
-layer that is left out of the concatenation costs further kernels, so small layers stay in it.
-
-Equal operations on the parts of a small vector, as one operation on the whole vector.
-
-A step copies each running statistic out of the vector of buffers, and converts each counter to an
-integer and back. For ResNet-18 with batch normalization these are 120 of a GPU's 270 kernels.
-"""
+"""Graph passes on the parts of a flat vector: its layers, its slices and their concatenation."""
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterator
@@ -50,6 +41,9 @@ def use_per_layer_updates(graph: GraphModule) -> None:
 
     This saves copying these layers' gradients into one flat vector. It applies if the flat gradient
     is used only by elementwise operations, whose final results are written to `out=` tensors.
+
+    Where activations are small, the concatenation is a fifth of a GPU's memory traffic. Each layer
+    that is left out of it costs further kernels, so small layers stay in it.
     """
     nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
     written = sum(count_result_bytes(node) for node in nodes if find_view_source(node) is None)
@@ -165,6 +159,9 @@ def hoist_ops_before_splits(graph: GraphModule) -> None:
 
     This graph pass saves kernel launches where several pieces of a short vector get the same
     operation. Results are bit-identical. A graph with in-place operations is left unchanged.
+
+    A step copies each running statistic out of the vector of buffers, and converts each counter to
+    an integer and back. For ResNet-18 with batch normalization these are 120 of 270 GPU kernels.
     """
     if has_in_place_ops(graph):
         return

@@ -1,4 +1,4 @@
-"""Graph passes for kernels that rely on conditions which a trace does not record.
+"""Graph passes on memory layouts: faster layouts of images, and those that kernels rely on.
 
 torch checks a tensor's strides before it calls such a kernel, and a trace has only the call. Given
 another layout, attention and oneDNN's LSTM read the wrong memory without an error.
@@ -58,114 +58,6 @@ POOLINGS = {
 RESHAPES = {aten.view.default, aten.reshape.default, UNSAFE_VIEW, aten.clone.default}
 
 
-def enforce_kernel_input_strides(graph: GraphModule) -> None:
-    """Insert nodes that restore the traced strides of the inputs of layout-sensitive kernels.
-
-    This pass must precede the passes that change the memory layout of images.
-    """
-    nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
-    has_images = any(get_convolution_groups(node) or node.target in POOLINGS for node in nodes)
-    if not has_images or has_in_place_ops(graph) or depends_on_strides(graph):
-        return
-    for node in nodes:
-        for source in node.all_input_nodes:
-            if (restore := _choose_layout_restorer(node, source.meta.get("val"))) is not None:
-                with graph.graph.inserting_before(node):
-                    pinned = graph.graph.call_function(restore, (source,))
-                pinned.meta["val"] = source.meta["val"]
-                node.replace_input_with(source, pinned)
-    graph.recompile()
-
-
-def _choose_layout_restorer(
-    node: Node, traced_input: Tensor | None
-) -> Callable[[Tensor], Tensor] | None:
-    """Choose a function that converts an input of `node` to the strides that its kernel expects.
-
-    `traced_input` is that input as it was during tracing, before graph passes changed its layout.
-    The result is None if no conversion is needed.
-    """
-    if traced_input is None or traced_input.dim() == 0:
-        return None
-    name = str(node.target)
-    if any(part in name for part in _DETERMINANTS):
-        return aten.contiguous.default if traced_input.is_contiguous() else _to_column_major
-    if any(part in name for part in _CONTIGUOUS_KERNELS) and traced_input.is_contiguous():
-        return _to_default_strides
-    if any(part in name for part in _DENSE_ROW_KERNELS) and traced_input.stride(-1) == 1:
-        return _to_contiguous_rows
-    return None
-
-
-def _to_default_strides(tensor: Tensor) -> Tensor:
-    """Return the tensor with default contiguous strides."""
-    # Images of one channel count as contiguous even with the strides of channels last.
-    return tensor.contiguous().view(-1).view(tensor.shape)
-
-
-def _to_contiguous_rows(tensor: Tensor) -> Tensor:
-    """Return the tensor with stride 1 on its last axis."""
-    return tensor if tensor.stride(-1) == 1 else tensor.contiguous()
-
-
-def _to_column_major(tensor: Tensor) -> Tensor:
-    """Return the matrices in column-major layout."""
-    return tensor.mT.contiguous().mT
-
-
-def keep_lstm_workspaces(graph: GraphModule) -> None:
-    """Make a graph's oneDNN LSTM nodes return the workspace that their backward pass needs.
-
-    The workspace, the kernel's fourth result, holds intermediate values and is produced only in
-    grad mode. Nodes whose workspace is read are therefore changed to run in that mode.
-    """
-    layers = graph.graph.find_nodes(op="call_function", target=aten.mkldnn_rnn_layer.default)
-    for node in layers:
-        if any(user.args[1] == 3 for user in node.users):
-            node.target = _run_lstm_with_workspace
-    if layers:
-        graph.recompile()
-
-
-def _run_lstm_with_workspace(*arguments: Any) -> tuple[Tensor, ...]:
-    """Call oneDNN's LSTM layer in grad mode, so that it also returns its backward workspace."""
-    with torch.enable_grad():
-        return aten.mkldnn_rnn_layer.default(*arguments)
-
-
-def insert_index_after_file_reads(graph: GraphModule) -> GraphModule:
-    """Return a graph in which each batch read from a file passes through a no-op `batch[arange]`.
-
-    Batches of in-memory data are selected by indexing, and torch's compiler sums an indexed batch
-    in a different order than a contiguous one. The no-op index makes file-backed data, such as
-    token windows, give bit-identical results. `graph` itself is not modified.
-    """
-    if not _find_file_reads(graph):
-        return graph
-    copy = GraphModule(graph, deepcopy(graph.graph))
-    nodes = copy.graph
-    for read in _find_file_reads(copy):
-        batch = read.meta["val"]
-        name = f"_places_{read.name}"
-        lead = cast(Node, read.args[1]).meta["val"].shape
-        copy.register_buffer(name, torch.arange(lead.numel(), device=batch.device).view(lead))
-        flat = [-1, *batch.shape[len(lead) :]]
-        with nodes.inserting_before(read):
-            windows = nodes.node_copy(read)
-            rows = nodes.call_function(aten.reshape.default, (windows, flat))
-            indexed = nodes.call_function(aten.index.Tensor, (rows, [nodes.get_attr(name)]))
-        indexed.meta["val"] = batch
-        read.replace_all_uses_with(indexed)
-        nodes.erase_node(read)
-    copy.recompile()
-    return copy
-
-
-def _find_file_reads(graph: GraphModule) -> list[Node]:
-    """Return the nodes that read token windows or examples from files."""
-    return [node for node in graph.graph.nodes if node.target in HOST_READS]
-
-
 def optimize_cpu_layouts(graph: GraphModule) -> None:
     """Switch a graph's images to channels-last for speed on a CPU, and drop needless copies.
 
@@ -174,7 +66,10 @@ def optimize_cpu_layouts(graph: GraphModule) -> None:
     or has a group norm. Group norm loses precision in channels-last, and converting around it costs
     more than the convolutions save.
     """
-    if has_in_place_ops(graph) or depends_on_strides(graph) or _has_group_norm(graph):
+    has_group_norm = any(
+        node.target is aten.native_group_norm.default for node in graph.graph.nodes
+    )
+    if has_in_place_ops(graph) or depends_on_strides(graph) or has_group_norm:
         return
     grouped = _has_grouped_convolutions(graph)
     statistics = find_running_stat_nodes(graph)
@@ -286,10 +181,6 @@ def _is_same_dtype_multiply_by_one(node: Node) -> bool:
     )
 
 
-def _has_group_norm(graph: GraphModule) -> bool:
-    return any(node.target is aten.native_group_norm.default for node in graph.graph.nodes)
-
-
 def merge_client_poolings(graph: GraphModule, layout: torch.memory_format) -> None:
     """Rewrite vmapped max pooling to stack clients along the channel axis, not the batch axis.
 
@@ -306,7 +197,13 @@ def merge_client_poolings(graph: GraphModule, layout: torch.memory_format) -> No
             continue
         with graph.graph.inserting_before(node):
             for position, source in zip(positions, sources, strict=True):
-                node.update_arg(position, _fold_clients_into_channels(source, layout))
+                # [K, B, C, H, W] becomes [B, K * C, H, W].
+                clients, size, channels, *area = source.meta["val"].shape
+                rows = _add_node(aten.permute.default, source, [1, 0, 2, 3, 4])
+                merged = _add_node(aten.reshape.default, rows, [size, clients * channels, *area])
+                node.update_arg(
+                    position, _add_node(aten.contiguous.default, merged, memory_format=layout)
+                )
         for pooled in [node] if "val" in node.meta else list(node.users):
             _move_clients_to_batch_axis(pooled, *leading_shapes)
 
@@ -323,17 +220,6 @@ def _find_source_with_client_axis(node: Any) -> Node | None:
         if node.meta["val"].dim() == 5 and node.meta["val"].shape[2:] == image_shape:
             return node
     return None
-
-
-def _fold_clients_into_channels(images: Node, layout: torch.memory_format) -> Node:
-    """Add nodes that fold the client axis of images into the channel axis; return the last node.
-
-    Images [K, B, C, H, W] of K clients become [B, K * C, H, W], in the memory format `layout`.
-    """
-    clients, size, channels, *area = images.meta["val"].shape
-    rows = _add_node(aten.permute.default, images, [1, 0, 2, 3, 4])
-    merged = _add_node(aten.reshape.default, rows, [size, clients * channels, *area])
-    return _add_node(aten.contiguous.default, merged, memory_format=layout)
 
 
 def _move_clients_to_batch_axis(pooled: Node, leading_shape: torch.Size) -> None:
@@ -362,3 +248,106 @@ def _add_node(function: Any, source: Node, *args: Any, **kwargs: Any) -> Node:
     value: Tensor = function(source.meta["val"], *args, **kwargs)
     node.meta["val"] = value
     return node
+
+
+def enforce_kernel_input_strides(graph: GraphModule) -> None:
+    """Insert nodes that restore the traced strides of the inputs of layout-sensitive kernels.
+
+    This pass must precede the passes that change the memory layout of images.
+    """
+    nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
+    has_images = any(get_convolution_groups(node) or node.target in POOLINGS for node in nodes)
+    if not has_images or has_in_place_ops(graph) or depends_on_strides(graph):
+        return
+    for node in nodes:
+        for source in node.all_input_nodes:
+            if (restore := _choose_layout_restorer(node, source.meta.get("val"))) is not None:
+                with graph.graph.inserting_before(node):
+                    pinned = graph.graph.call_function(restore, (source,))
+                pinned.meta["val"] = source.meta["val"]
+                node.replace_input_with(source, pinned)
+    graph.recompile()
+
+
+def _choose_layout_restorer(
+    node: Node, traced_input: Tensor | None
+) -> Callable[[Tensor], Tensor] | None:
+    """Choose a function that converts an input of `node` to the strides that its kernel expects.
+
+    `traced_input` is that input as it was during tracing, before graph passes changed its layout.
+    The result is None if no conversion is needed.
+    """
+    if traced_input is None or traced_input.dim() == 0:
+        return None
+    name = str(node.target)
+    if any(part in name for part in _DETERMINANTS):
+        return aten.contiguous.default if traced_input.is_contiguous() else _to_column_major
+    if any(part in name for part in _CONTIGUOUS_KERNELS) and traced_input.is_contiguous():
+        return _to_default_strides
+    if any(part in name for part in _DENSE_ROW_KERNELS) and traced_input.stride(-1) == 1:
+        return _to_contiguous_rows
+    return None
+
+
+def _to_default_strides(tensor: Tensor) -> Tensor:
+    """Return the tensor with default contiguous strides."""
+    # Images of one channel count as contiguous even with the strides of channels last.
+    return tensor.contiguous().view(-1).view(tensor.shape)
+
+
+def _to_contiguous_rows(tensor: Tensor) -> Tensor:
+    """Return the tensor with stride 1 on its last axis."""
+    return tensor if tensor.stride(-1) == 1 else tensor.contiguous()
+
+
+def _to_column_major(tensor: Tensor) -> Tensor:
+    """Return the matrices in column-major layout."""
+    return tensor.mT.contiguous().mT
+
+
+def keep_lstm_workspaces(graph: GraphModule) -> None:
+    """Make a graph's oneDNN LSTM nodes return the workspace that their backward pass needs.
+
+    The workspace, the kernel's fourth result, holds intermediate values and is produced only in
+    grad mode. Nodes whose workspace is read are therefore changed to run in that mode.
+    """
+    layers = graph.graph.find_nodes(op="call_function", target=aten.mkldnn_rnn_layer.default)
+    for node in layers:
+        if any(user.args[1] == 3 for user in node.users):
+            node.target = _run_lstm_with_workspace
+    if layers:
+        graph.recompile()
+
+
+def _run_lstm_with_workspace(*arguments: Any) -> tuple[Tensor, ...]:
+    """Call oneDNN's LSTM layer in grad mode, so that it also returns its backward workspace."""
+    with torch.enable_grad():
+        return aten.mkldnn_rnn_layer.default(*arguments)
+
+
+def insert_index_after_file_reads(graph: GraphModule) -> GraphModule:
+    """Return a graph in which each batch read from a file passes through a no-op `batch[arange]`.
+
+    Batches of in-memory data are selected by indexing, and torch's compiler sums an indexed batch
+    in a different order than a contiguous one. The no-op index makes file-backed data, such as
+    token windows, give bit-identical results. `graph` itself is not modified.
+    """
+    if not any(node.target in HOST_READS for node in graph.graph.nodes):
+        return graph
+    copy = GraphModule(graph, deepcopy(graph.graph))
+    nodes = copy.graph
+    for read in [node for node in nodes.nodes if node.target in HOST_READS]:
+        batch = read.meta["val"]
+        name = f"_places_{read.name}"
+        lead = cast(Node, read.args[1]).meta["val"].shape
+        copy.register_buffer(name, torch.arange(lead.numel(), device=batch.device).view(lead))
+        flat = [-1, *batch.shape[len(lead) :]]
+        with nodes.inserting_before(read):
+            windows = nodes.node_copy(read)
+            rows = nodes.call_function(aten.reshape.default, (windows, flat))
+            indexed = nodes.call_function(aten.index.Tensor, (rows, [nodes.get_attr(name)]))
+        indexed.meta["val"] = batch
+        read.replace_all_uses_with(indexed)
+        nodes.erase_node(read)
+    copy.recompile()
+    return copy

@@ -1,7 +1,5 @@
 """Cache and run the traces of a function, after checking each against the eager result.
 
-Decide whether the result of a trace differs from the eager result by rounding only.
-
 Each named tensor of each client is compared relative to its own change. No fixed tolerance is
 enough, because a step can amplify rounding without limit: a ReLU near zero switches, Adam divides a
 gradient near zero by its own size, and at a minimum the whole gradient is a rounding error. So a
@@ -167,11 +165,9 @@ class TracedFunction:
     ) -> _RunnableTrace:
         """Return the program for these arguments' shapes; trace and check it if it is new.
 
-        Args:
-            trees: The function's arguments.
-            tensors: List to which the leaves of `trees` are appended.
-            is_step: Whether the result is the next value of the first argument.
-            rechecks: Whether a cached program is checked again if that is due.
+        The leaves of the arguments `trees` are appended to `tensors`. The result of a step is the
+        next value of its first argument. With `rechecks`, a cached program is checked again if that
+        is due.
         """
         program = self._programs.get(key := collect_leaves_and_build_key(trees, tensors))
         if program is None or (rechecks and self._is_check_due(program)):
@@ -314,10 +310,8 @@ class EagerReferenceCall:
     def find_difference(self, expected: Tree, actual: Tree, epsilon: float = 0.0) -> str:
         """Return the name of a tensor that differs by more than rounding; "" if none does.
 
-        Args:
-            expected: The function's result.
-            actual: The trace's result.
-            epsilon: Machine epsilon of the coarsest dtype in which the function computes.
+        `expected` is the function's result, and `actual` the trace's. `epsilon` is the machine
+        epsilon of the coarsest dtype in which the function computes.
         """
         eager = dict(_iter_named_leaves(expected))
         before = self._get_named_state(self.trees)
@@ -365,10 +359,8 @@ class EagerReferenceCall:
     ) -> dict[tuple[str, str], Tensor]:
         """Keep only the differences that exceed the effect of perturbing the eager call.
 
-        Args:
-            excess: The differences from `_measure_excess`.
-            eager: The unperturbed eager results, by path.
-            trees: The perturbed arguments.
+        `excess` comes from `_measure_excess`, `eager` has the unperturbed results by path, and
+        `trees` are the perturbed arguments.
         """
         perturbed_results = dict(_iter_named_leaves(self.function(*trees)))
         remaining = {}
