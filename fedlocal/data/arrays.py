@@ -1,4 +1,7 @@
-"""Convert arrays of numbers to tensors without loss, and check that they fit into memory."""
+"""Convert arrays of numbers to tensors without loss, and check that they fit into memory.
+
+The argument `display_name` names the values in error messages and warnings.
+"""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -23,14 +26,12 @@ _FLOAT_DTYPES = (torch.float32, torch.float64)
 _INTEGER_DTYPES = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
 
 _REMEDY = "read them batch by batch with dataset.stream=true, or in Python with stream=True"
-# Bytes below which the free memory is not looked up.
+# Bytes up to which the free memory is not looked up.
 _MIN_CHECKED_BYTES = 1 << 26
 
 
 def as_inputs(values: Any, display_name: str, allows_nan: bool = False) -> Tensor:
     """Validate inputs [n, ...], and convert them to float32, float64 or, for tokens, int64.
-
-    `display_name` names the values in error messages.
 
     Raises:
         ValueError: Bytes or bools, whose meaning is not known; NaN or inf, unless `allows_nan`;
@@ -57,8 +58,6 @@ def as_inputs(values: Any, display_name: str, allows_nan: bool = False) -> Tenso
 def as_targets(values: Any, display_name: str) -> Tensor:
     """Validate targets [n, ...], and convert them to float32, float64 or int64 (also for bools).
 
-    `display_name` names the values in error messages.
-
     Raises:
         ValueError: NaN or inf; non-numeric values.
     """
@@ -69,8 +68,6 @@ def as_targets(values: Any, display_name: str) -> Tensor:
 
 def as_tensor(values: Any, display_name: str) -> Tensor:
     """Return values [n, ...] as a tensor of numbers, without loss; float16 becomes float32.
-
-    `display_name` names the values in error messages.
 
     Raises:
         ValueError: Not an array of real numbers, or one without a first dimension.
@@ -93,7 +90,7 @@ def to_float_model_inputs(values: NDArray[Any], display_name: str) -> Tensor:
     """Convert model inputs that were read from a file to a floating-point tensor.
 
     uint8 values are taken as pixels and divided by 255. Other integers and float16 become float32,
-    and wider floats keep their precision. `display_name` names the values in messages.
+    and wider floats keep their precision.
 
     Raises:
         ValueError: An integer that float32 cannot represent exactly; non-numeric values.
@@ -131,16 +128,6 @@ def to_channels_first(x: NDArray[Any], display_name: str) -> NDArray[Any]:
     return np.ascontiguousarray(x.transpose(0, 3, 1, 2))
 
 
-def reject_masked_arrays(values: Any, display_name: str) -> None:
-    """Raise ValueError, naming `display_name`, for a NumPy masked array or a list with one."""
-    rows = values if isinstance(values, list | tuple) else (values,)
-    if any(isinstance(each, np.ma.MaskedArray) for each in rows):
-        raise ValueError(
-            f"{display_name} {_MASKED_MESSAGE}; pass .filled(value), or leave the masked examples"
-            " out"
-        )
-
-
 def check_finite(values: Tensor, display_name: str) -> None:
     """Raise ValueError for NaN or inf; the message names the first such row."""
     if isinstance(values, TensorWithoutMemory):
@@ -171,8 +158,6 @@ def is_missing_value_error(error: ValueError, allows_nan: bool = False) -> bool:
 def match_device_and_float_dtype(values: Tensor, like: Tensor, display_name: str) -> Tensor:
     """Move `values` to the device of `like`, and cast to its dtype if both are floating-point.
 
-    `display_name` names the values in error messages.
-
     Raises:
         ValueError: A number that is too large for the dtype.
     """
@@ -194,7 +179,12 @@ def array_to_tensor(values: Any, display_name: str) -> Tensor:
     Raises:
         ValueError: Python objects, text, complex numbers, masks, lists of different lengths.
     """
-    reject_masked_arrays(values, display_name)
+    rows = values if isinstance(values, list | tuple) else (values,)
+    if any(isinstance(each, np.ma.MaskedArray) for each in rows):
+        raise ValueError(
+            f"{display_name} {_MASKED_MESSAGE}; pass .filled(value), or leave the masked examples"
+            " out"
+        )
     if type(values).__module__.startswith("scipy.sparse"):
         raise ValueError(f"{display_name} is sparse; pass it dense: .toarray()")
     if isinstance(values, Mapping):
@@ -253,11 +243,7 @@ class DataTooLarge(ValueError):
 
 
 def check_data_fits_in_memory(dataset_name: str, num_examples: int, bytes_per_example: int) -> None:
-    """Raise DataTooLarge unless `num_examples` * `bytes_per_example` bytes fit into free memory.
-
-    Swap counts as free memory, and sizes up to 64 MiB are not checked. `dataset_name` is the
-    dataset's name, for error messages.
-    """
+    """Raise DataTooLarge unless the examples fit into free memory, including swap."""
     if (needed := num_examples * bytes_per_example) <= _MIN_CHECKED_BYTES:
         return
     if needed > (available := read_available_memory_with_swap()):

@@ -1,4 +1,4 @@
-"""The `Dataset` type that every loader returns, which is validated when it is built."""
+"""The validated `Dataset` that every loader returns, and the `Ties` that constrain its splits."""
 
 from __future__ import annotations
 
@@ -134,9 +134,7 @@ class Dataset:
 
     def __post_init__(self) -> None:
         for part in ("test", "val"):
-            if (self._get_split_tensor("x", part) is None) != (
-                self._get_split_tensor("y", part) is None
-            ):
+            if (getattr(self, f"x_{part}") is None) != (getattr(self, f"y_{part}") is None):
                 raise ValueError(
                     f"dataset {self.name}: give both of x_{part} and y_{part}, or neither"
                 )
@@ -146,18 +144,20 @@ class Dataset:
         if self.x_test is not None and len(self.x_test) == 0:
             for part in ("x_test", "y_test", "test_client_ids"):
                 object.__setattr__(self, part, None)
-        for ids in ("client_ids", "test_client_ids"):
-            if getattr(self, ids) is not None:
-                object.__setattr__(
-                    self, ids, _convert_client_ids(self.name, ids, getattr(self, ids))
+        for name in ("client_ids", "test_client_ids"):
+            ids = getattr(self, name)
+            if ids is None:
+                continue
+            array = ids.cpu().numpy() if isinstance(ids, Tensor) else np.asarray(ids)
+            if array.ndim != 1 or array.dtype.kind not in "iu":
+                raise ValueError(
+                    f"dataset {self.name}: {name} must be integers [n], got {array.dtype}"
+                    f" {list(array.shape)}"
                 )
+            object.__setattr__(self, name, array.astype(np.int64, copy=False))
         if self.vocabulary == Vocabulary():
             object.__setattr__(self, "vocabulary", None)
         self.validate()
-
-    def _get_split_tensor(self, kind: str, part: str) -> Tensor | None:
-        """Return the inputs (`kind` "x") or the targets ("y") of a split."""
-        return getattr(self, f"{kind}_{part}")
 
     def _convert_field(self, field_name: str) -> Tensor:
         """Convert a field to a tensor; labels and tokens become int64."""
@@ -179,9 +179,7 @@ class Dataset:
         if self.num_classes is not None and self.num_classes < 2:
             raise ValueError(f"dataset {self.name}: {self.num_classes} class; at least 2 needed")
         self._check_split("train", self.x_train, self.y_train)
-        for part in ("test", "val"):
-            x = self._get_split_tensor("x", part)
-            y = self._get_split_tensor("y", part)
+        for part, x, y in (("test", self.x_test, self.y_test), ("val", self.x_val, self.y_val)):
             if x is None or y is None:
                 continue
             self._check_split(part, x, y)
@@ -190,9 +188,16 @@ class Dataset:
                     f"dataset {self.name}: an example is {list(self.x_train.shape[1:])} in x_train "
                     f"but {list(x.shape[1:])} in x_{part}"
                 )
-        self._check_client_ids("client_ids", len(self.x_train), "training")
         num_test = 0 if self.x_test is None else len(self.x_test)
-        self._check_client_ids("test_client_ids", num_test, "test")
+        for name, ids, count, kind in (
+            ("client_ids", self.client_ids, len(self.x_train), "training"),
+            ("test_client_ids", self.test_client_ids, num_test, "test"),
+        ):
+            if ids is not None and len(ids) != count:
+                raise ValueError(
+                    f"dataset {self.name}: {len(ids)} {name} for {count} {kind} examples; one per"
+                    " example needed"
+                )
         ids = self.client_ids
         names = self.client_names
         if names is not None and (ids is None or not 0 <= ids.min() <= ids.max() < len(names)):
@@ -206,15 +211,6 @@ class Dataset:
                 " client_ids; give one per example"
             )
 
-    def _check_client_ids(self, name: str, count: int, kind: str) -> None:
-        """Raise ValueError unless the field `name` is None or has one client id per example."""
-        ids = getattr(self, name)
-        if ids is not None and len(ids) != count:
-            raise ValueError(
-                f"dataset {self.name}: {len(ids)} {name} for {count} {kind} examples; one per"
-                " example needed"
-            )
-
     def _check_split(self, part: str, x: Tensor, y: Tensor) -> None:
         """Validate the inputs and targets of one split."""
         if len(x) != len(y):
@@ -225,11 +221,26 @@ class Dataset:
             raise ValueError(f"dataset {self.name}: x_{part} must be [n, ...], got {list(x.shape)}")
         self._check_inputs(part, x)
         if self.num_classes is None:
-            self._check_regression_targets(part, y)
+            if not y.is_floating_point() or y.dim() < 2:
+                raise ValueError(
+                    f"dataset {self.name}: regression needs y_{part} as float [n, d], got"
+                    f" {y.dtype} {list(y.shape)}; for classification set num_classes"
+                )
+            check_finite(y, f"dataset {self.name}: y_{part}")
         elif self.has_token_targets:
-            self._check_token_targets(part, x, y, self.num_classes)
+            if not are_token_targets(x, y):
+                raise ValueError(
+                    f"dataset {self.name}: y_{part} must be int64 {list(x.shape)}, a target for"
+                    f" each token as in y_train, got {y.dtype} {list(y.shape)}"
+                )
+            self._check_target_range(part, y, self.num_classes, "token")
         elif are_segmentation_masks(self.x_train, self.y_train):
-            self._check_segmentation_masks(part, x, y, self.num_classes)
+            if not are_segmentation_masks(x, y):
+                raise ValueError(
+                    f"dataset {self.name}: y_{part} must be int64 {[len(x), *x.shape[-2:]]}, a"
+                    f" class for each pixel as in y_train, got {y.dtype} {list(y.shape)}"
+                )
+            self._check_target_range(part, y, self.num_classes, "class")
         else:
             self._check_labels(part, y, self.num_classes)
 
@@ -238,10 +249,17 @@ class Dataset:
             self.pixels.check(x)
             return
         if (self.num_tokens is None) != x.is_floating_point():
-            raise ValueError(
-                f"dataset {self.name}: x_{part} is {format_dtype(x.dtype)}"
-                f"{self._explain_input_dtype(x)}"
-            )
+            if self.num_tokens is not None:
+                hint = f", and num_tokens={self.num_tokens} is for token indices, which are int64"
+            elif x.dtype == torch.uint8:
+                hint = "; for images give x / 255, or Dataset(..., pixels=Pixels(mean, std))"
+            else:
+                hint = (
+                    "; numeric inputs must be floating-point: x.astype(numpy.float32), and token"
+                    " indices need fedlocal.data.Dataset(..., num_tokens=) with the number of"
+                    " distinct tokens"
+                )
+            raise ValueError(f"dataset {self.name}: x_{part} is {format_dtype(x.dtype)}{hint}")
         check_finite(x, f"dataset {self.name}: x_{part}")
         if self.num_tokens is None:
             return
@@ -253,41 +271,6 @@ class Dataset:
                 f"dataset {self.name}: x_{part} has tokens {low}..{high}, outside "
                 f"0..{self.num_tokens - 1}"
             )
-
-    def _explain_input_dtype(self, x: Tensor) -> str:
-        """Return a hint for inputs of the wrong dtype."""
-        if self.num_tokens is not None:
-            return f", and num_tokens={self.num_tokens} is for token indices, which are int64"
-        if x.dtype == torch.uint8:
-            return "; for images give x / 255, or Dataset(..., pixels=Pixels(mean, std))"
-        return (
-            "; numeric inputs must be floating-point: x.astype(numpy.float32), and token indices"
-            " need fedlocal.data.Dataset(..., num_tokens=) with the number of distinct tokens"
-        )
-
-    def _check_regression_targets(self, part: str, y: Tensor) -> None:
-        if not y.is_floating_point() or y.dim() < 2:
-            raise ValueError(
-                f"dataset {self.name}: regression needs y_{part} as float [n, d], got {y.dtype} "
-                f"{list(y.shape)}; for classification set num_classes"
-            )
-        check_finite(y, f"dataset {self.name}: y_{part}")
-
-    def _check_token_targets(self, part: str, x: Tensor, y: Tensor, num_classes: int) -> None:
-        if not are_token_targets(x, y):
-            raise ValueError(
-                f"dataset {self.name}: y_{part} must be int64 {list(x.shape)}, a target for each"
-                f" token as in y_train, got {y.dtype} {list(y.shape)}"
-            )
-        self._check_target_range(part, y, num_classes, "token")
-
-    def _check_segmentation_masks(self, part: str, x: Tensor, y: Tensor, num_classes: int) -> None:
-        if not are_segmentation_masks(x, y):
-            raise ValueError(
-                f"dataset {self.name}: y_{part} must be int64 {[len(x), *x.shape[-2:]]}, a class"
-                f" for each pixel as in y_train, got {y.dtype} {list(y.shape)}"
-            )
-        self._check_target_range(part, y, num_classes, "class")
 
     def _check_target_range(self, part: str, y: Tensor, num_classes: int, kind: str) -> None:
         """Raise ValueError unless each token's or pixel's target is a class or `NO_TOKEN`."""
@@ -368,11 +351,6 @@ class Dataset:
 def coerce_loader_result(loader_result: object, loader_name: str) -> Dataset:
     """Validate a loader's result, and convert an object with the same fields to a `Dataset`.
 
-    Args:
-        loader_result: A `Dataset`, or any object with x_train, y_train, x_test, y_test and
-            num_classes.
-        loader_name: The loader, for messages.
-
     Raises:
         ValueError: A field is missing, or `Dataset` rejects the data.
     """
@@ -406,19 +384,6 @@ def list_distinct_client_ids(
     """Return the sorted distinct values of `client_ids[rows]`, read in blocks to save memory."""
     parts = np.array_split(rows, 1 + (len(rows) >> 18))
     return np.unique(np.concatenate([np.unique(client_ids[part]) for part in parts]))
-
-
-def _convert_client_ids(
-    dataset_name: str, field_name: str, ids: NDArray[np.int64] | Tensor
-) -> NDArray[np.int64]:
-    """Validate the client ids in a dataset's field `field_name`, and return them as int64 [n]."""
-    array = ids.cpu().numpy() if isinstance(ids, Tensor) else np.asarray(ids)
-    if array.ndim != 1 or array.dtype.kind not in "iu":
-        raise ValueError(
-            f"dataset {dataset_name}: {field_name} must be integers [n], got {array.dtype}"
-            f" {list(array.shape)}"
-        )
-    return array.astype(np.int64, copy=False)
 
 
 class UnknownGroups(ValueError):

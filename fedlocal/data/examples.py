@@ -92,28 +92,23 @@ def validate_client_datasets(client_datasets: Any) -> list[Any]:
         ValueError: `client_datasets` is empty, or is a dict, a single (x, y) pair or a single
             dataset.
     """
+    type_name = type(client_datasets).__name__
     if _is_dataset_dict(client_datasets):
         raise ValueError(
             f"clients is a DatasetDict of {', '.join(client_datasets)}; pass a list of partitions,"
-            " for"
-            ' example [clients["train"].shard(8, k) for k in range(8)]'
+            ' for example [clients["train"].shard(8, k) for k in range(8)]'
         )
     if isinstance(client_datasets, Mapping):
-        raise ValueError(
-            f"clients is a {_get_type_name(client_datasets)}; pass a list: list(clients.values())"
-        )
+        raise ValueError(f"clients is a {type_name}; pass a list: list(clients.values())")
     if isinstance(client_datasets, DataLoader):
         raise ValueError(
             "clients is a DataLoader, and each of its batches would be a client; pass a list, for"
             f" each client {_ACCEPTED_FORMS}"
         )
-    single = isinstance(client_datasets, Dataset | Tensor | np.ndarray) or is_hf_dataset(
-        client_datasets
-    )
-    if single or not isinstance(client_datasets, Iterable):
+    is_single = isinstance(client_datasets, Dataset | Tensor | np.ndarray)
+    if is_single or is_hf_dataset(client_datasets) or not isinstance(client_datasets, Iterable):
         raise ValueError(
-            f"clients is a {_get_type_name(client_datasets)}; pass a list, for each client"
-            f" {_ACCEPTED_FORMS}"
+            f"clients is a {type_name}; pass a list, for each client {_ACCEPTED_FORMS}"
         )
     listed = list(client_datasets)
     if any(isinstance(each, Tensor | np.ndarray) for each in listed):
@@ -143,12 +138,7 @@ def log_hf_column_selection(dataset: Any, display_name: str) -> None:
 def check_compatible_examples(
     tensor_pairs: Sequence[tuple[Tensor, Tensor]], dataset_names: Sequence[str]
 ) -> None:
-    """Raise ValueError unless all datasets agree in per-example shape, dtype and device.
-
-    Args:
-        tensor_pairs: The (inputs, targets) tensors of each dataset.
-        dataset_names: The name of each dataset, for the error message.
-    """
+    """Raise ValueError unless all datasets' (x, y) agree in example shape, dtype and device."""
     for part, tensors in zip("xy", zip(*tensor_pairs, strict=True), strict=True):
         first = _describe_tensor(tensors[0])
         for name, tensor in zip(dataset_names, tensors, strict=True):
@@ -165,15 +155,7 @@ def convert_like_training_data(
 ) -> tuple[Tensor, Tensor]:
     """Move a further dataset, such as a test set, to the device and dtypes of the training data.
 
-    Args:
-        inputs: The inputs to move, [n, ...].
-        targets: Their targets. Floats [n] become [n, 1] if the training targets are one column.
-        train_inputs: The clients' training inputs, which `inputs` must match.
-        train_targets: The clients' training targets, which `targets` must match.
-        name: The dataset's name, for error messages.
-
-    Returns:
-        The converted inputs and targets.
+    Float targets [n] become [n, 1] if the training targets are one column.
 
     Raises:
         ValueError: The examples still differ from the training examples in shape or dtype.
@@ -193,11 +175,6 @@ def reject_list_of_test_sets(
 
     Each (x, y) in a list would be misread as a single example. The mistake is recognized by a first
     x that has the shape of a whole batch of training inputs.
-
-    Args:
-        test_data: The test or validation data as the user has passed them.
-        train_inputs: Inputs of the clients, [n, ...].
-        split_name: Name of the set in messages.
     """
     first = test_data[0] if isinstance(test_data, list) and test_data else None
     shape = getattr(first[0], "shape", None) if isinstance(first, tuple) and first else None
@@ -240,11 +217,9 @@ def extract_inputs_and_targets(dataset: Any, display_name: str) -> tuple[Any, An
     if is_hf_dataset(dataset):
         columns = infer_column_selection(dataset, display_name)
         items = read_transformed_items(dataset, columns, display_name)
-        return (
-            read_hf_inputs_and_targets(dataset, columns, display_name)
-            if items is None
-            else _stack_dataset(items, display_name)
-        )
+        if items is not None:
+            return _stack_dataset(items, display_name)
+        return read_hf_inputs_and_targets(dataset, columns, display_name)
     if _is_dataset_dict(dataset):
         raise ValueError(
             f"{display_name} is a DatasetDict of {', '.join(dataset)}; pass one of them, as"
@@ -253,9 +228,7 @@ def extract_inputs_and_targets(dataset: Any, display_name: str) -> tuple[Any, An
     if isinstance(dataset, list | Dataset) and not isinstance(dataset, IterableDataset):
         return _stack_dataset(dataset, display_name)
     cause = ", whose examples cannot be read by index" * isinstance(dataset, IterableDataset)
-    raise ValueError(
-        f"{display_name} is a {_get_type_name(dataset)}{cause}; pass {_ACCEPTED_FORMS}"
-    )
+    raise ValueError(f"{display_name} is a {type(dataset).__name__}{cause}; pass {_ACCEPTED_FORMS}")
 
 
 def _is_dataset_dict(value: Any) -> bool:
@@ -277,34 +250,29 @@ def _stack_dataset(dataset: Any, display_name: str) -> tuple[Tensor, Tensor]:
         item_to_tensor_pair(dataset[row], display_name, row) for row in range(1, len(dataset))
     )
     inputs, targets = map(list, zip(first, *others, strict=True))
-    return _stack_tensors(inputs, f"{display_name}: x"), _stack_tensors(
-        targets, f"{display_name}: y"
-    )
+    x = _stack_tensors(inputs, f"{display_name}: x")
+    return x, _stack_tensors(targets, f"{display_name}: y")
 
 
 def item_to_tensor_pair(item: Any, dataset_name: str, row: int) -> tuple[Tensor, Tensor]:
     """Convert one (x, y) item of a user's dataset to an input tensor and a target tensor.
-
-    The dataset's `dataset_name` and the item's index `row` are used only in error messages.
 
     Raises:
         ValueError: The item is not a pair of numeric values.
     """
     if not isinstance(item, tuple | list) or len(item) != 2:
         raise ValueError(
-            f"{dataset_name}: example {row} is a {_get_type_name(item)}; it must be a pair (x, y)"
+            f"{dataset_name}: example {row} is a {type(item).__name__}; it must be a pair (x, y)"
         )
+
+    def convert(value: Any, part: str) -> Tensor:
+        name = f"{dataset_name}: {part} of example {row}"
+        if type(value).__module__.startswith("PIL."):
+            raise ValueError(f"{name} is a PIL image; give the dataset transform=ToTensor()")
+        return value.detach() if isinstance(value, Tensor) else array_to_tensor(value, name)
+
     x, y = item
-    return _value_to_tensor(x, f"{dataset_name}: x of example {row}"), _value_to_tensor(
-        y, f"{dataset_name}: y of example {row}"
-    )
-
-
-def _value_to_tensor(value: Any, display_name: str) -> Tensor:
-    """Convert one example's input or target to a tensor; reject PIL images."""
-    if type(value).__module__.startswith("PIL."):
-        raise ValueError(f"{display_name} is a PIL image; give the dataset transform=ToTensor()")
-    return value.detach() if isinstance(value, Tensor) else array_to_tensor(value, display_name)
+    return convert(x, "x"), convert(y, "y")
 
 
 def _stack_tensors(values: list[Tensor], display_name: str) -> Tensor:
@@ -330,8 +298,3 @@ def _describe_tensor(tensor: Tensor) -> str:
     """Format a tensor's dtype, per-example shape and any non-CPU device for a message."""
     device = "" if tensor.device.type == "cpu" else f" on {tensor.device}"
     return f"{format_dtype(tensor.dtype)} {list(tensor.shape[1:])}{device}"
-
-
-def _get_type_name(value: Any) -> str:
-    """Return the name of a value's type, for messages."""
-    return type(value).__name__

@@ -7,9 +7,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.utils.files.reading import FileRefused, read_text
-from fedlocal.utils.run_warnings import get_logger
-
-log = get_logger(__name__)
 
 # First bytes of files, by the program that unpacks them.
 _COMPRESSION_SIGNATURES = {

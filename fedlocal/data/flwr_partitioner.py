@@ -84,7 +84,6 @@ def _read_row_indices(partition: Any) -> NDArray[np.int64]:
     """Return the indices, in the full dataset, of the examples in one flwr-datasets partition."""
     rows = np.empty(len(partition), np.int64)
     for first in range(0, len(rows), _ROWS_PER_READ):
-        rows[first : first + _ROWS_PER_READ] = partition[first : first + _ROWS_PER_READ][
-            "row"
-        ].to_numpy()
+        block = slice(first, first + _ROWS_PER_READ)
+        rows[block] = partition[block]["row"].to_numpy()
     return rows

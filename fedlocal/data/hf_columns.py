@@ -1,7 +1,8 @@
 """Choose the input and target columns of a Hugging Face `Dataset`, and read them as tensors.
 
 A partition of flwr-datasets is such a dataset. The package `datasets` is not imported here, because
-a caller that has such an object has already imported the package.
+a caller that has such an object has already imported the package. The arguments `display_name` and
+`dataset_name` name a dataset or a column in messages.
 """
 
 import re
@@ -28,7 +29,7 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-ID_COLUMN_PATTERN = re.compile(r"(.*_)?(id|idx|index)|__index_level_\d+__", re.IGNORECASE)
+_ID_COLUMN_PATTERN = re.compile(r"(.*_)?(id|idx|index)|__index_level_\d+__", re.IGNORECASE)
 _LIST_FEATURE_TYPES = (
     "Sequence",
     "List",
@@ -42,7 +43,7 @@ _LIST_FEATURE_TYPES = (
 # Columns of whole numbers that are indices of tokens.
 _TOKEN_COLUMN_NAMES = ("input_ids", "token_ids", "tokens")
 
-PYTHON_COLUMN_ADVICE = (
+_PYTHON_COLUMN_ADVICE = (
     'name the target with .rename_column(NAME, "label"), and keep it and the inputs with'
     " .select_columns([...])"
 )
@@ -86,7 +87,7 @@ def infer_column_selection(
     dataset: Any,
     display_name: str,
     target: str | None = None,
-    error_advice: str = PYTHON_COLUMN_ADVICE,
+    error_advice: str = _PYTHON_COLUMN_ADVICE,
     id_columns: Collection[str] | None = None,
 ) -> ColumnSelection:
     """Choose the target column and the input columns of a Hugging Face `Dataset`.
@@ -97,7 +98,7 @@ def infer_column_selection(
 
     Args:
         dataset: The dataset.
-        display_name: The client or set that holds it, for messages.
+        display_name: The client or set that holds it.
         target: Name of the target, where it is known.
         error_advice: Remedy that the error message gives if the columns are ambiguous.
         id_columns: The identifier columns; None recognizes them by their names alone.
@@ -128,7 +129,7 @@ def find_target_column(dataset: Any) -> str | None:
     return _infer_target_column(_infer_column_kinds(dataset))
 
 
-def list_tabular_feature_columns(dataset: Any, target: str | None) -> list[str]:
+def _list_tabular_feature_columns(dataset: Any, target: str | None) -> list[str]:
     """Return the names of a Hugging Face table's number and string columns, except `target`.
 
     The list is empty if the data are not tabular, that is, if the model's input is a single column
@@ -172,10 +173,6 @@ def _choose_input_columns(
 
     An image column is preferred, and then a column of token ids. Otherwise the non-identifier
     columns are used if they are all scalar numbers, or a single text or array column.
-
-    Args:
-        kind_by_column: The kind of each non-target column, such as "number", "text" or "image".
-        id_columns: The identifier columns; None recognizes them by names such as `user_id`.
     """
     images = [key for key, kind in kind_by_column.items() if kind == "image"]
     if images:
@@ -183,12 +180,10 @@ def _choose_input_columns(
     tokens = [key for key in _TOKEN_COLUMN_NAMES if kind_by_column.get(key) == "numbers"]
     if tokens:
         return (tokens[0],)
-    id_columns = (
-        {*filter(ID_COLUMN_PATTERN.fullmatch, kind_by_column)} if id_columns is None else id_columns
-    )
-    others = {
-        key: kind for key, kind in kind_by_column.items() if key not in id_columns
-    } or kind_by_column
+    if id_columns is None:
+        id_columns = {*filter(_ID_COLUMN_PATTERN.fullmatch, kind_by_column)}
+    others = {key: kind for key, kind in kind_by_column.items() if key not in id_columns}
+    others = others or kind_by_column
     are_scalars = all(kind == "number" for kind in others.values())
     is_single_column = len(others) == 1 and {*others.values()} <= {"text", "numbers"}
     return tuple(others) if are_scalars or is_single_column else ()
@@ -202,128 +197,6 @@ def _infer_column_kind(hf_feature_type: Any) -> str:
     if kind == "Value":
         return "text" if "string" in hf_feature_type.dtype else "number"
     return {"ClassLabel": "class", "Image": "image"}.get(kind, kind)
-
-
-def read_hf_inputs_and_targets(
-    dataset: Any, columns: ColumnSelection, dataset_name: str
-) -> tuple[Any, Any]:
-    """Read a Hugging Face dataset as an input tensor [n, ...] and a target array [n, ...].
-
-    `columns` says which columns are inputs and target, and `dataset_name` names the dataset in
-    errors.
-
-    Raises:
-        ValueError: The input or target is text, which cannot be encoded without the examples of all
-            clients; or values are missing, differ in shape or are unsupported images.
-    """
-    if _infer_column_kind(dataset.features[columns.target]) == "text":
-        raise ValueError(
-            f"{dataset_name}: the target {columns.target} is text; before the examples are split"
-            " among"
-            f' clients, encode its classes as integers: .class_encode_column("{columns.target}")'
-        )
-    if columns.kind == "text":
-        raise ValueError(
-            f"{dataset_name}: the input {columns.inputs[0]} is text; add its tokens as a column"
-            " input_ids, lists of one length, or save the dataset for dataset=huggingface"
-        )
-    return read_input_columns(dataset, columns, dataset_name), read_column_array(
-        dataset, columns.target, dataset_name
-    )
-
-
-def read_input_columns(
-    dataset: Any, columns: ColumnSelection, display_name: str, image_size: int | None = None
-) -> Tensor:
-    """Read the image, token or numeric input columns of a Hugging Face dataset as one tensor.
-
-    Images become float32 [n, C, H, W] from 0 to 1, as by ToTensor of torchvision; tokens int64;
-    numbers keep their floating type, and whole ones become float32.
-
-    Args:
-        dataset: The dataset.
-        columns: The names and the kind of its input columns, which must not be raw text.
-        display_name: The client or set that holds it, for messages.
-        image_size: Height and width that images are stretched to; None keeps their size.
-
-    Raises:
-        ValueError: Missing values, images or lists of several sizes, transparent pixels, or
-            grayscale of more than 8 bits.
-    """
-    first = columns.inputs[0]
-    if columns.kind == "image":
-        return read_image_column(dataset, first, f"{display_name}: {first}", image_size)
-    arrays = [read_column_array(dataset, column, display_name) for column in columns.inputs]
-    if first in _TOKEN_COLUMN_NAMES and arrays[0].dtype.kind in "iu":
-        return torch.from_numpy(arrays[0].astype(np.int64))
-    if columns.kind == "numbers":
-        return to_float_model_inputs(arrays[0], f"{display_name}: {first}")
-    # Widen to int64, since uint8 would be treated as pixels.
-    wide = (each if each.dtype.kind == "f" else each.astype(np.int64) for each in arrays)
-    parts = zip(columns.inputs, wide, strict=True)
-    return torch.cat(
-        [to_float_model_inputs(each[:, None], f"{display_name}: {key}") for key, each in parts], 1
-    )
-
-
-def read_column_array(dataset: Any, column: str, dataset_name: str) -> NDArray[Any]:
-    """Read one column of a Hugging Face dataset as a NumPy array, [n, ...].
-
-    Numbers keep their stored dtype, and text becomes strings. `dataset_name` names the dataset in
-    errors.
-
-    Raises:
-        ValueError: Missing values, or lists of several lengths.
-    """
-    label = f"{dataset_name}: {column}"
-    # Other formats of `datasets` round to float32.
-    values = dataset.select_columns([column]).with_format("arrow")[:][column].combine_chunks()
-    if values.null_count:
-        row = int(values.is_null().to_numpy(zero_copy_only=False).argmax())
-        raise ValueError(
-            f"{label} has {values.null_count} missing values, the first in row {row}; leave these"
-            " examples out: .filter(...)"
-        )
-    shape = [len(values)]
-    values = getattr(values, "storage", values)
-    while hasattr(values, "value_lengths"):
-        lengths = np.unique(values.value_lengths())
-        if len(lengths) > 1:
-            raise ValueError(
-                f"{label} has lists of {lengths[0]} to {lengths[-1]} numbers; pad or cut them to"
-                " one length"
-            )
-        shape.append(int(lengths[0]) if len(lengths) else 0)
-        values = values.flatten()
-    array = values.to_numpy(zero_copy_only=False).reshape(shape)
-    return array.astype(str) if _infer_column_kind(dataset.features[column]) == "text" else array
-
-
-def read_transformed_items(
-    dataset: Any, columns: ColumnSelection, dataset_name: str
-) -> list[tuple[Any, Any]] | None:
-    """Apply a Hugging Face dataset's `set_transform` function, and return all (x, y) examples.
-
-    The result is None if the dataset has no such transform. `dataset_name` names the dataset in
-    errors.
-
-    Raises:
-        ValueError: The transform leaves out the input or the target.
-    """
-    if dataset.format["type"] != "custom":
-        return None
-    batch = dataset[:]
-    # Hugging Face's image processors write to pixel_values.
-    inputs = ("pixel_values",) if "pixel_values" in batch else columns.inputs
-    missing = [key for key in (*inputs, columns.target) if key not in batch]
-    if missing:
-        raise ValueError(
-            f"{dataset_name}: the transform returns {', '.join(batch)} without"
-            f" {', '.join(missing)}; let it keep the names of the columns"
-        )
-    parts = [batch[key] for key in inputs]
-    x = parts[0] if columns.kind != "number" else [list(row) for row in zip(*parts, strict=True)]
-    return list(zip(x, batch[columns.target], strict=True))
 
 
 def choose_identifier_columns(
@@ -341,16 +214,15 @@ def choose_identifier_columns(
     Raises:
         ValueError: A column may be an identifier or a measurement.
     """
-    names = list_tabular_feature_columns(train, target or find_target_column(train))
+    names = _list_tabular_feature_columns(train, target or find_target_column(train))
     reasons = _find_identifiers([train], others, [name for name in names if name not in kept])
     if len(reasons) == len(names):
         # Something must be the input.
         reasons = {}
     refuse_doubtful_identifiers(source, reasons)
-    named = filter(ID_COLUMN_PATTERN.fullmatch, train.column_names)
-    return {*reasons, *(one for one in named if one not in names or is_explicit_id_name(one))} - {
-        *kept
-    }
+    named = filter(_ID_COLUMN_PATTERN.fullmatch, train.column_names)
+    by_name = {one for one in named if one not in names or is_explicit_id_name(one)}
+    return {*reasons, *by_name} - {*kept}
 
 
 def check_identifier_columns(train_sets: Sequence[Any], eval_sets: Sequence[Any] = ()) -> None:
@@ -367,7 +239,7 @@ def check_identifier_columns(train_sets: Sequence[Any], eval_sets: Sequence[Any]
     except IndexError, ValueError:
         # There is no table, or its ambiguous columns are reported when they are read.
         return
-    names = list_tabular_feature_columns(train_sets[0], columns.target)
+    names = _list_tabular_feature_columns(train_sets[0], columns.target)
     reasons = _find_identifiers(train_sets, eval_sets, names)
     for name in names:
         if name in reasons and name in columns.inputs and len(columns.inputs) > 1:
@@ -405,18 +277,128 @@ def _find_identifiers(
     return reasons
 
 
-def read_image_column(
-    dataset: Any, column: str, display_name: str, image_size: int | None
-) -> Tensor:
-    """Decode a Hugging Face image column to float32 [n, C, H, W] with values from 0 to 1.
+def read_hf_inputs_and_targets(
+    dataset: Any, columns: ColumnSelection, dataset_name: str
+) -> tuple[Any, Any]:
+    """Read a Hugging Face dataset as an input tensor [n, ...] and a target array [n, ...].
 
-    A warning is logged for CMYK and 16-bit color images, which lose information.
+    Raises:
+        ValueError: The input or target is text, which cannot be encoded without the examples of all
+            clients; or values are missing, differ in shape or are unsupported images.
+    """
+    if _infer_column_kind(dataset.features[columns.target]) == "text":
+        raise ValueError(
+            f"{dataset_name}: the target {columns.target} is text; before the examples are split"
+            " among clients, encode its classes as integers:"
+            f' .class_encode_column("{columns.target}")'
+        )
+    if columns.kind == "text":
+        raise ValueError(
+            f"{dataset_name}: the input {columns.inputs[0]} is text; add its tokens as a column"
+            " input_ids, lists of one length, or save the dataset for dataset=huggingface"
+        )
+    x = read_input_columns(dataset, columns, dataset_name)
+    return x, read_column_array(dataset, columns.target, dataset_name)
+
+
+def read_input_columns(
+    dataset: Any, columns: ColumnSelection, display_name: str, image_size: int | None = None
+) -> Tensor:
+    """Read the image, token or numeric input columns of a Hugging Face dataset as one tensor.
+
+    Images become float32 [n, C, H, W] from 0 to 1, as by ToTensor of torchvision; tokens int64;
+    numbers keep their floating type, and whole ones become float32.
 
     Args:
-        dataset: The Hugging Face dataset.
-        column: The name of the image column.
-        display_name: The column's name in messages.
+        dataset: The dataset.
+        columns: The names and the kind of its input columns, which must not be raw text.
+        display_name: The client or set that holds it.
         image_size: Height and width that images are stretched to; None keeps their size.
+
+    Raises:
+        ValueError: Missing values, images or lists of several sizes, transparent pixels, or
+            grayscale of more than 8 bits.
+    """
+    first = columns.inputs[0]
+    if columns.kind == "image":
+        return _read_image_column(dataset, first, f"{display_name}: {first}", image_size)
+    arrays = [read_column_array(dataset, column, display_name) for column in columns.inputs]
+    if first in _TOKEN_COLUMN_NAMES and arrays[0].dtype.kind in "iu":
+        return torch.from_numpy(arrays[0].astype(np.int64))
+    if columns.kind == "numbers":
+        return to_float_model_inputs(arrays[0], f"{display_name}: {first}")
+    # Widen to int64, since uint8 would be treated as pixels.
+    wide = (each if each.dtype.kind == "f" else each.astype(np.int64) for each in arrays)
+    parts = zip(columns.inputs, wide, strict=True)
+    return torch.cat(
+        [to_float_model_inputs(each[:, None], f"{display_name}: {key}") for key, each in parts], 1
+    )
+
+
+def read_column_array(dataset: Any, column: str, dataset_name: str) -> NDArray[Any]:
+    """Read one column of a Hugging Face dataset as a NumPy array, [n, ...].
+
+    Numbers keep their stored dtype, and text becomes strings.
+
+    Raises:
+        ValueError: Missing values, or lists of several lengths.
+    """
+    label = f"{dataset_name}: {column}"
+    # Other formats of `datasets` round to float32.
+    values = dataset.select_columns([column]).with_format("arrow")[:][column].combine_chunks()
+    if values.null_count:
+        row = int(values.is_null().to_numpy(zero_copy_only=False).argmax())
+        raise ValueError(
+            f"{label} has {values.null_count} missing values, the first in row {row}; leave these"
+            " examples out: .filter(...)"
+        )
+    shape = [len(values)]
+    values = getattr(values, "storage", values)
+    while hasattr(values, "value_lengths"):
+        lengths = np.unique(values.value_lengths())
+        if len(lengths) > 1:
+            raise ValueError(
+                f"{label} has lists of {lengths[0]} to {lengths[-1]} numbers; pad or cut them to"
+                " one length"
+            )
+        shape.append(int(lengths[0]) if len(lengths) else 0)
+        values = values.flatten()
+    array = values.to_numpy(zero_copy_only=False).reshape(shape)
+    return array.astype(str) if _infer_column_kind(dataset.features[column]) == "text" else array
+
+
+def read_transformed_items(
+    dataset: Any, columns: ColumnSelection, dataset_name: str
+) -> list[tuple[Any, Any]] | None:
+    """Apply a Hugging Face dataset's `set_transform` function, and return all (x, y) examples.
+
+    The result is None if the dataset has no such transform.
+
+    Raises:
+        ValueError: The transform leaves out the input or the target.
+    """
+    if dataset.format["type"] != "custom":
+        return None
+    batch = dataset[:]
+    # Hugging Face's image processors write to pixel_values.
+    inputs = ("pixel_values",) if "pixel_values" in batch else columns.inputs
+    missing = [key for key in (*inputs, columns.target) if key not in batch]
+    if missing:
+        raise ValueError(
+            f"{dataset_name}: the transform returns {', '.join(batch)} without"
+            f" {', '.join(missing)}; let it keep the names of the columns"
+        )
+    parts = [batch[key] for key in inputs]
+    x = parts[0] if columns.kind != "number" else [list(row) for row in zip(*parts, strict=True)]
+    return list(zip(x, batch[columns.target], strict=True))
+
+
+def _read_image_column(
+    dataset: Any, column: str, display_name: str, image_size: int | None
+) -> Tensor:
+    """Decode an image column to float32 [n, C, H, W] from 0 to 1, stretched to any `image_size`.
+
+    A warning is logged for CMYK and 16-bit color images, which lose information.
     """
     rows = dataset.select_columns([column]).with_format(None)
     # `datasets` converts while it decodes, so only the files tell what was lost.
@@ -435,21 +417,6 @@ def read_image_column(
     return x
 
 
-def maybe_move_channels_first(x: Tensor, channels_last: bool | None, display_name: str) -> Tensor:
-    """Permute images [n, H, W, C] to [n, C, H, W] if `channels_last` is True.
-
-    If it is None and the shape looks channels-last, log a warning and change nothing.
-    """
-    if channels_last is None and is_channels_last(x.shape):
-        log.warning(
-            "%s is %s, like channels-last images, but image models take [C, H, W]; set"
-            " dataset.channels_last=true to convert it, or false to keep it",
-            display_name,
-            list(x.shape[1:]),
-        )
-    return x.permute(0, 3, 1, 2).contiguous() if channels_last else x
-
-
 def _describe_lossy_conversion(encoded_image: dict[str, Any] | None, image_name: str) -> str | None:
     """Describe what an image loses when converted to 8-bit RGB (CMYK, 16 bits); None if nothing.
 
@@ -461,22 +428,19 @@ def _describe_lossy_conversion(encoded_image: dict[str, Any] | None, image_name:
     """
     from PIL import Image
 
-    if encoded_image is None or not (
-        encoded_image["bytes"] or Path(encoded_image["path"]).is_file()
-    ):
+    if encoded_image is None:
         return None
-    with Image.open(
-        BytesIO(encoded_image["bytes"]) if encoded_image["bytes"] else encoded_image["path"]
-    ) as image:
+    content = encoded_image["bytes"]
+    if not (content or Path(encoded_image["path"]).is_file()):
+        return None
+    with Image.open(BytesIO(content) if content else encoded_image["path"]) as image:
         if image.mode[0] in "IF" and np.asarray(image).max() > 255:
             raise ValueError(_explain_bad_image(image_name, f"of mode {image.mode}"))
         if image.mode == "CMYK":
             return _CMYK_NOTICE
-        return (
-            _HIGH_BIT_DEPTH_NOTICE
-            if image.mode[0] not in "IF" and has_high_bit_depth(image)
-            else None
-        )
+        if image.mode[0] not in "IF" and has_high_bit_depth(image):
+            return _HIGH_BIT_DEPTH_NOTICE
+    return None
 
 
 def _explain_bad_image(image_name: str, problem: str) -> str:
@@ -516,3 +480,18 @@ def _has_transparent_pixels(image: Any) -> bool:
     if not image.has_transparency_data:
         return False
     return image.convert("RGBA").getchannel("A").getextrema() != (255, 255)
+
+
+def maybe_move_channels_first(x: Tensor, channels_last: bool | None, display_name: str) -> Tensor:
+    """Permute images [n, H, W, C] to [n, C, H, W] if `channels_last` is True.
+
+    If it is None and the shape looks channels-last, log a warning and change nothing.
+    """
+    if channels_last is None and is_channels_last(x.shape):
+        log.warning(
+            "%s is %s, like channels-last images, but image models take [C, H, W]; set"
+            " dataset.channels_last=true to convert it, or false to keep it",
+            display_name,
+            list(x.shape[1:]),
+        )
+    return x.permute(0, 3, 1, 2).contiguous() if channels_last else x

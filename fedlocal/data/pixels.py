@@ -1,14 +1,16 @@
-"""Convert and normalize images that are stored as bytes."""
+"""Resize and normalize images that are stored as bytes."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from PIL.Image import Image
 from torch import Tensor
+
+if TYPE_CHECKING:
+    from PIL.Image import Image
 
 
 def standardize_uint8_images(

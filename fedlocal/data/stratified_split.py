@@ -1,4 +1,4 @@
-"""Stratified splits of a dataset into a test set, a validation set or a small subset."""
+"""Split off a dataset's test set, validation set or subset, or merge the test set back in."""
 
 import math
 from dataclasses import replace
@@ -240,18 +240,16 @@ def subsample_dataset(
         return dataset
     rng = np.random.default_rng(0)
     clients = np.unique([] if ids_by_split["train"] is None else ids_by_split["train"])
-    kept_clients = rng.permutation(clients)[
-        : None if train_only else max(1, limit // _MIN_EXAMPLES_PER_CLIENT)
-    ]
+    num_kept = None if train_only else max(1, limit // _MIN_EXAMPLES_PER_CLIENT)
+    kept_clients = rng.permutation(clients)[:num_kept]
     # The optimum is valid for the full dataset only.
     new_fields: dict[str, Any] = {"optimum": None}
     for part, y in targets_by_split.items():
         ids = ids_by_split[part]
-        rows = (
-            make_row_indices(len(y))
-            if ids is None
-            else find_true_indices(np.isin(ids, kept_clients))
-        )
+        if ids is None:
+            rows = make_row_indices(len(y))
+        else:
+            rows = find_true_indices(np.isin(ids, kept_clients))
         classes = np.zeros(len(y), np.int8)
         if dataset.has_labels and not ignores_labels:
             classes = y.numpy(force=True)
@@ -264,11 +262,9 @@ def subsample_dataset(
             new_fields[name] = select_rows_keeping_lazy(getattr(dataset, name), rows)
         if part == "test" and dataset.test_client_ids is not None:
             new_fields["test_client_ids"] = dataset.test_client_ids[rows]
-    fewer = (
-        f", {len(kept_clients):,} of {len(clients):,} clients"
-        if len(kept_clients) < len(clients)
-        else ""
-    )
+    fewer = ""
+    if len(kept_clients) < len(clients):
+        fewer = f", {len(kept_clients):,} of {len(clients):,} clients"
     used = sum(len(new_fields[f"y_{part}"]) for part in counted)
     log.warning("%s: %s of %s examples%s", key, f"{used:,}", f"{total:,}", fewer)
     return replace(dataset, **new_fields)
@@ -277,15 +273,10 @@ def subsample_dataset(
 def _sample_stratified(
     rows: Rows, groups: NDArray[Any], count: int, rng: np.random.Generator
 ) -> Rows:
-    """Sample `count` rows, sorted, in proportion to group size and at least one per group.
+    """Sample `count` of the `rows` [m], sorted, in proportion to group size.
 
-    If there are more than `count` groups, some groups get no row.
-
-    Args:
-        rows: Examples to choose from, [m]. They are reordered in place.
-        groups: Group of each example of the set, [n].
-        count: Number of examples to choose.
-        rng: Generator of the choice.
+    Each group gets at least one row, unless there are more than `count` groups. `groups` has the
+    group of each example of the set, [n]. `rows` is reordered in place.
     """
     if not len(rows):
         return rows
@@ -302,10 +293,8 @@ def _build_proportional_sample_mask(
     """Select `num_selected` examples by taking about the same leading fraction of every group.
 
     The examples are sorted by group, and `group_sizes` gives each group's size. Those with the
-    smallest relative position in their group are selected, with ties broken at random.
-
-    Returns:
-        A Boolean mask over all examples, which is True for the selected ones.
+    smallest relative position in their group are selected, with ties broken at random. The result
+    is a mask over all examples.
     """
     ends = np.cumsum(group_sizes)
     # Place of each example among those of its group, from 0 to 1.

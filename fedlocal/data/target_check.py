@@ -103,16 +103,16 @@ def check_class_index_targets(
     wanted = list(output_shape[1:-1])
     if targets.dim() == len(wanted) + 2 and _is_one_hot(targets, classes):
         raise ValueError(
-            f"{name} is one-hot {_format_target_shape(targets)}; cross_entropy takes class indices:"
+            f"{name} is one-hot {list(targets.shape)}; cross_entropy takes class indices:"
             f" pass {name}.argmax({targets.dim() - 1})"
         )
     if list(targets.shape[1:]) != wanted:
         fix = f": pass {name}.squeeze(-1)" if list(targets.shape[1:]) == [*wanted, 1] else ""
         fix = fix.replace(".squeeze", ".long().squeeze") if targets.is_floating_point() else fix
         raise ValueError(
-            f"{name} is {_format_target_shape(targets)} and the model's"
-            f" output [n, {_format_dims(output_shape[1:])}];"
-            f" cross_entropy takes class indices {_format_target_shape(targets, wanted)}{fix}"
+            f"{name} is {list(targets.shape)} and the model's output"
+            f" {_format_batch_shape(output_shape[1:])}; cross_entropy takes class indices"
+            f" {[len(targets), *wanted]}{fix}"
         )
     if targets.is_floating_point():
         whole = bool((targets == targets.round()).all())
@@ -149,15 +149,14 @@ def check_torch_class_targets(
         return
     if target_shape == outputs and _is_one_hot(targets.movedim(1, -1), outputs[0]):
         raise ValueError(
-            f"{name} is one-hot {_format_target_shape(targets)}; the loss takes class indices: pass"
+            f"{name} is one-hot {list(targets.shape)}; the loss takes class indices: pass"
             f" {name}.argmax(1)"
         )
     if target_shape == [*outputs[1:], 1]:
         raise ValueError(
-            f"{name} is {_format_target_shape(targets)} and the model's"
-            f" output [n, {_format_dims(outputs)}]; the loss"
-            f" takes class indices {_format_target_shape(targets, outputs[1:])}:"
-            f" pass {name}.squeeze(-1)"
+            f"{name} is {list(targets.shape)} and the model's output"
+            f" {_format_batch_shape(outputs)}; the loss takes class indices"
+            f" {[len(targets), *outputs[1:]]}: pass {name}.squeeze(-1)"
         )
     if target_shape != outputs[1:]:
         return
@@ -194,14 +193,10 @@ def iterate_target_blocks(targets: Tensor) -> Iterator[Tensor]:
 def _check_label_range(
     targets: Tensor, num_outputs: int, num_classes: int, name: str, ignore_advice: str
 ) -> None:
-    """Raise ValueError, with a likely fix, if a label is outside 0..classes-1.
+    """Raise ValueError, with a likely fix, if a label is outside 0..num_classes-1.
 
-    Args:
-        targets: The integer labels.
-        num_outputs: Number of the model's outputs, for the message.
-        num_classes: Number of classes; 2 for a model with a single binary logit.
-        name: Name of the targets in the message.
-        ignore_advice: How to make the loss ignore a negative label, with `{}` for that label.
+    A model with a single logit has two classes. `ignore_advice` says how to make the loss ignore a
+    negative label, with `{}` for that label.
     """
     low = int(targets.amin())
     high = int(targets.amax())
@@ -229,11 +224,5 @@ def _is_one_hot(targets: Tensor, num_classes: int) -> bool:
     return targets.shape[-1] > 1 and targets.shape[-1] == num_classes and has_single_one
 
 
-def _format_target_shape(targets: Tensor, shape: Sequence[int] | None = None) -> str:
-    """Format the targets' shape as "[n, ...]"; `shape`, if given, replaces the sizes after n."""
-    each = targets.shape[1:] if shape is None else shape
-    return f"[{_format_dims((len(targets), *each))}]"
-
-
-def _format_dims(shape: Sequence[int]) -> str:
-    return ", ".join(map(str, shape))
+def _format_batch_shape(example_shape: Sequence[int]) -> str:
+    return f"[n, {', '.join(map(str, example_shape))}]"

@@ -1,7 +1,7 @@
 """Draw a client's mini-batches from random permutations of its examples, or by Poisson sampling.
 
 A client that holds at most `batch_size` examples uses all of them in every step; any other client
-has batches of `batch_size`. Redundant chunks add to that, up to the cap of `batch_cap.py`.
+has batches of `batch_size`. Redundant chunks add to that, up to the cap of `clients.py`.
 `runtime/groups.py` pads batches of different sizes, and `objective/steps/batch_loss.py` applies the
 mask.
 """
@@ -16,9 +16,9 @@ from fedlocal.utils.arrays import IntArray, iterate_row_slices
 from fedlocal.utils.checks import check_integer
 
 # A pool of at least `LARGE_POOL_SIZE` examples is sampled without a full shuffle if the round uses
-# at most 1 / `MIN_POOL_TO_DRAW_RATIO` of the pool.
+# at most 1 / `_MIN_POOL_TO_DRAW_RATIO` of the pool.
 LARGE_POOL_SIZE = 1 << 16
-MIN_POOL_TO_DRAW_RATIO = 32
+_MIN_POOL_TO_DRAW_RATIO = 32
 
 # Subsets of a client's examples that are sampled separately, each with its examples per batch.
 Strata = list[tuple[IntArray, int]]
@@ -28,18 +28,6 @@ Chunks = Sequence[IntArray]
 
 # None takes full batches. A tuple has an entry for each client, and its entries are not all equal.
 BatchSize = int | tuple[int, ...] | None
-
-
-def compute_batch_quotas(chunks: Chunks, batch_size: int | None, cap: int | None) -> list[int]:
-    """Return how many examples each of a client's chunks contributes to one mini-batch.
-
-    Chunks are index arrays: first the client's own examples, then any copies from other clients.
-    The first gives `batch_size` examples, or all if it has fewer. The others add to that in
-    proportion to their sizes, so that redundancy costs compute as in RI-SGD. A chunk that would
-    give less than one example is merged with the previous one. A `batch_size` of None takes all
-    examples. A batch that would exceed `cap` has `cap` examples, in the same proportions.
-    """
-    return [quota for _, quota in plan_batches(chunks, batch_size, cap)]
 
 
 def draw_batches(
@@ -53,10 +41,14 @@ def draw_batches(
     """
     if len(chunks) == 1 and batch_size is not None and batch_size < len(chunks[0]):
         return chunks[0][_draw_shuffled_batches(rng, len(chunks[0]), batch_size, steps)]
-    columns = [
-        pool[_draw_batch_positions(rng, len(pool), quota, steps)]
-        for pool, quota in plan_batches(chunks, batch_size, cap)
-    ]
+    columns = []
+    for pool, quota in plan_batches(chunks, batch_size, cap):
+        if quota == len(pool):
+            # The examples stay in order, and `rng` is not used.
+            positions = np.broadcast_to(np.arange(quota), (steps, quota))
+        else:
+            positions = _draw_shuffled_batches(rng, len(pool), quota, steps)
+        columns.append(pool[positions])
     return columns[0] if len(columns) == 1 else np.concatenate(columns, axis=1)
 
 
@@ -86,7 +78,14 @@ def draw_batch_pairs(
 
 
 def plan_batches(chunks: Chunks, batch_size: int | None, cap: int | None) -> Strata:
-    """Decide from which examples a client samples a mini-batch of at most `cap` examples."""
+    """Decide from which examples a client samples a mini-batch, and how many from each stratum.
+
+    Chunks are index arrays: first the client's own examples, then any copies from other clients.
+    The first gives `batch_size` examples, or all if it has fewer. The others add to that in
+    proportion to their sizes, so that redundancy costs compute as in RI-SGD. A chunk that would
+    give less than one example is merged with the previous one. A `batch_size` of None takes all
+    examples. A batch that would exceed `cap` has `cap` examples, in the same proportions.
+    """
     return _limit_strata(_merge_chunks_into_strata(chunks, batch_size), chunks, cap)
 
 
@@ -94,10 +93,8 @@ def plan_batch_pairs(chunks: Chunks, batch_size: int | None, cap: int | None) ->
     """Decide from which examples a client samples two disjoint mini-batches per step.
 
     `chunks` are the client's arrays of example indices. If the first is too small for two batches,
-    or `batch_size` is None, each batch gets half of all examples. Neither batch exceeds `cap`.
-
-    Returns:
-        For each separately sampled subset, its example indices and how many go into each batch.
+    or `batch_size` is None, each batch gets half of all examples. Neither batch exceeds `cap`. A
+    stratum's quota is the number of its examples in each of the two batches.
     """
     if batch_size is None or 2 * batch_size > len(chunks[0]):
         all_rows = np.concatenate(chunks)
@@ -152,9 +149,6 @@ def _merge_chunks_into_strata(chunks: Chunks, batch_size: int | None) -> Strata:
 
     Every stratum is sampled at the rate `batch_size / len(chunks[0])`, at most 1; None takes all
     examples. A chunk too small to give one example per batch joins the previous stratum.
-
-    Returns:
-        For each stratum, its example indices and how many of them go into each mini-batch.
     """
     primary, *redundant = chunks
     if batch_size is None or batch_size >= len(primary):
@@ -170,18 +164,6 @@ def _merge_chunks_into_strata(chunks: Chunks, batch_size: int | None) -> Strata:
     return [(pool, min(len(pool), int(share * len(pool) + 0.5))) for pool in joined]
 
 
-def _draw_batch_positions(
-    rng: np.random.Generator, num_examples: int, batch_size: int, steps: int
-) -> IntArray:
-    """Draw `steps` mini-batches of `batch_size` indices in 0..size-1 each, [steps, quota].
-
-    If a batch takes all indices, they stay in order and `rng` is not used.
-    """
-    if batch_size == num_examples:
-        return np.broadcast_to(np.arange(num_examples), (steps, num_examples))
-    return _draw_shuffled_batches(rng, num_examples, batch_size, steps)
-
-
 def _draw_shuffled_batches(
     rng: np.random.Generator, num_examples: int, batch_size: int, steps: int
 ) -> IntArray:
@@ -189,33 +171,19 @@ def _draw_shuffled_batches(
 
     The incomplete batch at the end of each permutation is dropped.
     """
-    if (
-        num_examples >= LARGE_POOL_SIZE
-        and MIN_POOL_TO_DRAW_RATIO * steps * batch_size <= num_examples
-    ):
-        return _sample_distinct_indices(rng, num_examples, steps * batch_size).reshape(
-            steps, batch_size
-        )
+    count = steps * batch_size
+    if num_examples >= LARGE_POOL_SIZE and _MIN_POOL_TO_DRAW_RATIO * count <= num_examples:
+        # Draw uniformly and drop repetitions. Half of the draws are spare; the probability of more
+        # repetitions is below 1e-50.
+        drawn = rng.integers(num_examples, size=2 * count + 20)
+        _, first = np.unique(drawn, return_index=True)
+        return drawn[np.sort(first)[:count]].reshape(steps, batch_size)
     per_pass = num_examples // batch_size
     orders = np.empty((-(-steps // per_pass), num_examples), dtype=np.int64)
     orders[:] = np.arange(num_examples)
     # This gives the same numbers as one call of `rng.permutation` per row.
     rng.permuted(orders, axis=1, out=orders)
     return orders[:, : per_pass * batch_size].reshape(-1, batch_size)[:steps]
-
-
-def _sample_distinct_indices(
-    rng: np.random.Generator, population_size: int, count: int
-) -> IntArray:
-    """Sample `count` distinct integers from 0..size-1, without building a full permutation.
-
-    Integers are drawn uniformly and repetitions are dropped, so `count` must be far below
-    `population_size`.
-    """
-    # Half of the draws are spare; the probability of more repetitions is below 1e-50.
-    drawn = rng.integers(population_size, size=2 * count + 20)
-    _, first = np.unique(drawn, return_index=True)
-    return drawn[np.sort(first)[:count]]
 
 
 def draw_poisson_batches(
@@ -239,33 +207,17 @@ def draw_poisson_batches(
     sizes = np.bincount(step, minlength=steps)
     # Batches of nearly all rounds have this width, so that a step is traced once.
     usual_width = min(count, ceil(expected + 4 * sqrt(expected)))
-    order = _pad_batches(step, sampled, sizes, max(usual_width, int(sizes.max())))
-    return example_indices[order], np.stack([sizes, np.full(steps, expected)], axis=1)
+    width = max(usual_width, int(sizes.max()))
 
-
-def _pad_batches(
-    step_ids: IntArray, sampled_indices: IntArray, batch_sizes: IntArray, padded_size: int
-) -> IntArray:
-    """Arrange Poisson-sampled batches of varying sizes as an index array [steps, width].
-
-    Each row has one step's batch, padded with the lowest indices that are not in that batch.
-
-    Args:
-        step_ids: Step of each sampled example, sorted, [m].
-        sampled_indices: The sampled examples, increasing within a step, [m].
-        batch_sizes: Number of sampled examples in each step, [steps].
-        padded_size: At least the largest of the sizes.
-    """
-    is_sampled = np.zeros((len(batch_sizes), padded_size), dtype=bool)
-    is_sampled[
-        step_ids[sampled_indices < padded_size], sampled_indices[sampled_indices < padded_size]
-    ] = True
+    # Pad each batch with the lowest indices that are not in it.
+    is_sampled = np.zeros((steps, width), dtype=bool)
+    is_sampled[step[sampled < width], sampled[sampled < width]] = True
     unsampled_first = np.argsort(is_sampled, axis=1, kind="stable")
     order = np.empty_like(unsampled_first)
-    is_real = np.arange(padded_size) < batch_sizes[:, None]
-    order[is_real] = sampled_indices
+    is_real = np.arange(width) < sizes[:, None]
+    order[is_real] = sampled
     order[~is_real] = unsampled_first[~is_real[:, ::-1]]
-    return order
+    return example_indices[order], np.stack([sizes, np.full(steps, expected)], axis=1)
 
 
 def is_per_client_batch_size(batch_size: Any) -> bool:
@@ -286,13 +238,9 @@ def list_batch_sizes(batch_size: Any) -> list[int]:
 def check_batch_size(batch_size: Any) -> None:
     """Raise ValueError unless a `batch_size` is None, a count or a list of positive counts."""
     if is_per_client_batch_size(batch_size) and len(batch_size):
+        advice = "; for a full batch, give at least the client's number of examples"
         for place, size in enumerate(batch_size):
-            check_integer(
-                f"batch_size[{place}]",
-                size,
-                1,
-                "; for a full batch, give at least the client's number of examples",
-            )
+            check_integer(f"batch_size[{place}]", size, 1, advice)
     elif batch_size is not None:
         check_integer("batch_size", batch_size, 0, "; 0 takes the full batch")
 

@@ -1,13 +1,10 @@
-"""The assignment of examples to clients.
-
-`chunks.py` checks the indices of `Clients`, and `batches.py`, `sequences.py` and `poisson.py` draw
-its mini-batches.
-
-The cap on the mini-batches of clients that hold copies: 1.25 batch_size (1 + mu K) examples.
+"""The assignment of examples to clients, and the cap on the batches of clients that hold copies.
 
 Copies are sampled at the rate of a client's own examples, so without a cap a client with few of its
-own would take all its copies in every step. The chunks of `partitions.redundant` carry their mu.
-For other chunks with copies, it is inferred.
+own would take all its copies in every step. The cap is 1.25 batch_size (1 + mu K) examples. The
+chunks of `partitions.redundant` carry their mu; for other chunks with copies, it is inferred.
+
+`batches.py` and `sequences.py` draw the mini-batches.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -15,7 +12,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import count, pairwise
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -26,11 +23,11 @@ from fedlocal.data.arrays import check_data_fits_in_memory, check_finite
 from fedlocal.data.clients.batches import (
     BatchSize,
     Chunks,
-    compute_batch_quotas,
     draw_batch_pairs,
     draw_batches,
     draw_poisson_batches,
     get_client_batch_size,
+    plan_batches,
 )
 from fedlocal.data.dataset import Ties
 from fedlocal.data.examples import (
@@ -43,10 +40,6 @@ from fedlocal.data.pixels import Pixels
 from fedlocal.utils.arrays import BLOCK, FloatArray, IntArray
 from fedlocal.utils.spelling import accept_american_field_names
 from fedlocal.vectors.rng import Purpose, iter_client_generators
-
-if TYPE_CHECKING:
-    pass
-
 
 # The ratio of the cap to the batch of a client whose own share is of average size.
 _HEADROOM = 1.25
@@ -111,7 +104,23 @@ class Clients:
             raise ValueError(f"the pool has {len(self.x)} inputs and {len(self.y)} targets")
         check_finite(self.x, "x of the pool")
         check_finite(self.y, "y of the pool")
-        check_client_indices_and_weights(self.chunks, len(self.counts), len(self.x))
+        if len(self.chunks) == 0 or len(self.counts) != len(self.chunks):
+            raise ValueError(
+                f"there are {len(self.counts)} counts for {len(self.chunks)} clients; one for each"
+                " is needed, and at least one client"
+            )
+        for client, chunks in enumerate(self.chunks):
+            if not chunks or len(chunks[0]) == 0:
+                raise ValueError(
+                    f"client {client} holds no example of its own; use fewer clients, or a"
+                    " partition with min_size of at least 1"
+                )
+        size = len(self.x)
+        if all(_are_in_bounds(part, size) for part in _iterate_merged_index_arrays(self.chunks)):
+            return
+        for client, chunks in enumerate(self.chunks):
+            if not _are_in_bounds(np.concatenate(chunks), size):
+                raise ValueError(f"client {client} holds indices outside 0..{size - 1}")
 
     @classmethod
     def of(cls, clients: Iterable[Any]) -> Clients:
@@ -150,7 +159,11 @@ class Clients:
     @cached_property
     def replication(self) -> float | None:
         """1 + mu K for clients that hold copies, which caps their batches; otherwise None."""
-        return compute_replication(self)
+        mu = get_stated_mu(self)
+        if mu is None:
+            return _infer_replication(self)
+        has_copies = any(len(chunks) > 1 for chunks in self.chunks)
+        return 1 + mu * len(self) if has_copies and mu < inf else None
 
     def __len__(self) -> int:
         """K, the number of clients."""
@@ -158,8 +171,12 @@ class Clients:
 
     @property
     def held_mask(self) -> NDArray[np.bool_]:
-        """Whether any client holds each example, [n]; not cached, to save memory."""
-        return mark_held_examples(self.chunks, len(self.x))
+        """Mask of the examples that any client holds, [n]; not cached, to save memory."""
+        # Marking is faster than sorting, and several clients may hold the same examples.
+        marked = np.zeros(len(self.x), dtype=bool)
+        for part in _iterate_merged_index_arrays(self.chunks):
+            marked[part] = True
+        return marked
 
     @property
     def held(self) -> IntArray:
@@ -192,9 +209,8 @@ class Clients:
 
     def batch_quotas(self, client: int, batch_size: BatchSize) -> list[int]:
         """Return each chunk's number of examples per mini-batch; small chunks are merged."""
-        return compute_batch_quotas(
-            self.chunks[client], *self._get_size_and_cap(client, batch_size)
-        )
+        strata = plan_batches(self.chunks[client], *self._get_size_and_cap(client, batch_size))
+        return [quota for _, quota in strata]
 
     def epochs(self, batch_size: BatchSize) -> FloatArray:
         """Return the local steps per epoch of each client, [K]: examples / mini-batch size."""
@@ -298,26 +314,14 @@ class Clients:
 def _zip_clients_with_batch_rngs(
     client_ids: IntArray, steps: IntArray, seed: int, round_index: int
 ) -> Iterator[tuple[int, int, np.random.Generator]]:
-    """Yield (client id, local steps, random generator for mini-batches) for a round's clients.
-
-    `client_ids` has the ids of the participating clients, and `steps` the step count of each.
-    """
+    """Yield (client id, local steps, random generator for mini-batches) for a round's clients."""
     ids = client_ids.tolist()
-    return zip(
-        ids,
-        steps.tolist(),
-        iter_client_generators(seed, Purpose.BATCHES, ids, round_index),
-        strict=True,
-    )
+    rngs = iter_client_generators(seed, Purpose.BATCHES, ids, round_index)
+    return zip(ids, steps.tolist(), rngs, strict=True)
 
 
 def are_all_clients_remote(local_clients: Sequence[int] | None) -> bool:
-    """Return whether no client's examples are in this process, as on a deployment's server.
-
-    Args:
-        local_clients: Ids of the clients whose examples are in this process, as in `Dataset.here`;
-            None means all clients.
-    """
+    """Return whether a `Dataset.here` lists no local client, as on a deployment's server."""
     return local_clients == ()
 
 
@@ -361,15 +365,6 @@ def get_stated_mu(clients: Clients) -> float | None:
     return getattr(clients.chunks, "mu", None)
 
 
-def compute_replication(clients: Clients) -> float | None:
-    """Return 1 + mu K; None for clients without a cap."""
-    mu = get_stated_mu(clients)
-    if mu is None:
-        return _infer_replication(clients)
-    has_copies = any(len(chunks) > 1 for chunks in clients.chunks)
-    return 1 + mu * len(clients) if has_copies and mu < inf else None
-
-
 def _infer_replication(clients: Clients) -> float | None:
     """Return 1 + mu K, where a client holds mu n copies of the n examples; None without copies."""
     own = np.array([len(chunks[0]) for chunks in clients.chunks])
@@ -377,7 +372,7 @@ def _infer_replication(clients: Clients) -> float | None:
     if not copies.any():
         return None
     stored = int(clients.sizes.sum())
-    distinct = int(np.count_nonzero(mark_held_examples(clients.chunks, len(clients.x))))
+    distinct = int(np.count_nonzero(clients.held_mask))
     if stored == distinct:
         return None
     originals = min(distinct, int(own.sum()))
@@ -401,38 +396,7 @@ def _find_shortest_fraction(part: float, whole: int) -> float:
     return next(fraction for fraction in fractions if abs(fraction * whole - part) <= 0.5)
 
 
-def check_client_indices_and_weights(
-    client_indices: Sequence[Chunks], num_weights: int, num_examples: int
-) -> None:
-    """Raise ValueError unless each client has a weight, an example, and in-range indices.
-
-    Args:
-        client_indices: Each client's arrays of indices into the pool of examples.
-        num_weights: Length of `Clients.counts`, the clients' weights.
-        num_examples: Number of examples in the pool.
-    """
-    if len(client_indices) == 0 or num_weights != len(client_indices):
-        raise ValueError(
-            f"there are {num_weights} counts for {len(client_indices)} clients; one for each"
-            " is needed, and at least one client"
-        )
-    for client, chunks in enumerate(client_indices):
-        if not chunks or len(chunks[0]) == 0:
-            raise ValueError(
-                f"client {client} holds no example of its own; use fewer clients, or a"
-                " partition with min_size of at least 1"
-            )
-    if not all(
-        _are_in_bounds(part, num_examples) for part in iterate_merged_index_arrays(client_indices)
-    ):
-        validity = (
-            _are_in_bounds(np.concatenate(chunks), num_examples) for chunks in client_indices
-        )
-        client = next(client for client, is_valid in enumerate(validity) if not is_valid)
-        raise ValueError(f"client {client} holds indices outside 0..{num_examples - 1}")
-
-
-def iterate_merged_index_arrays(client_indices: Sequence[Chunks]) -> Iterator[IntArray]:
+def _iterate_merged_index_arrays(client_indices: Sequence[Chunks]) -> Iterator[IntArray]:
     """Yield the example indices of all clients in a few arrays, for fast vectorized scans.
 
     Each client has one or more index arrays. Small arrays are concatenated, and large ones are
@@ -447,15 +411,6 @@ def iterate_merged_index_arrays(client_indices: Sequence[Chunks]) -> Iterator[In
         yield distinct[low]
         if others := distinct[low + 1 : high]:
             yield np.concatenate(others)
-
-
-def mark_held_examples(client_indices: Sequence[Chunks], num_examples: int) -> NDArray[np.bool_]:
-    """Return a mask [num_examples] of the examples that are in any client's index arrays."""
-    # Marking is faster than sorting, and several clients may hold the same examples.
-    marked = np.zeros(num_examples, dtype=bool)
-    for part in iterate_merged_index_arrays(client_indices):
-        marked[part] = True
-    return marked
 
 
 def _are_in_bounds(indices: IntArray, count: int) -> bool:

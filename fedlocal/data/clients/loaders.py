@@ -1,4 +1,4 @@
-"""Clients that draw their batches as their `DataLoader`s would."""
+"""Clients that draw their batches as their `DataLoader`s would, and the plan of one epoch."""
 
 from dataclasses import dataclass, fields, replace
 from typing import cast

@@ -105,7 +105,12 @@ class BatchSequences:
 
     def draw(self, client: int, position: int, steps: int) -> IntArray:
         """Return example indices [steps, b] for a client that has taken `position` batches."""
-        pools = self._get_or_create_pools(client)
+        pools = self._pools.get(client)
+        if pools is None:
+            pools = self._create_pools(client)
+            has_room = len(self._pools) < _MAX_CACHED_CLIENTS
+            if has_room or self.clients.sizes[client] > _MIN_BLOCK_DRAWS:
+                self._pools[client] = pools
         if not pools:
             held, *others = self.clients.chunks[client]
             rows = self.clients.examples(client) if others else held
@@ -137,18 +142,6 @@ class BatchSequences:
         return create_generator(
             self.seed, Purpose.BATCH_SEQUENCE, client, block, pool * _POOL_STRIDE
         )
-
-    def _get_or_create_pools(self, client: int) -> list[_SubsetBatchSampler]:
-        """Return a client's mini-batch samplers, from the cache if possible."""
-        pools = self._pools.get(client)
-        if pools is None:
-            pools = self._create_pools(client)
-            if (
-                len(self._pools) < _MAX_CACHED_CLIENTS
-                or self.clients.sizes[client] > _MIN_BLOCK_DRAWS
-            ):
-                self._pools[client] = pools
-        return pools
 
     def _create_pools(self, client: int) -> list[_SubsetBatchSampler]:
         """Create a mini-batch sampler for each subset of a client's data; [] for full batches."""
@@ -185,10 +178,8 @@ def _create_shuffled_sampler(rows: IntArray, width: int) -> _SubsetBatchSampler:
 
 
 def _draw_shuffled_epochs(size: int, passes: int, width: int, rng: np.random.Generator) -> IntArray:
-    """Cut `passes` permutations of 0..size-1 into batches of `width`, dropping incomplete ones.
-
-    The result has the smallest possible dtype, to keep the cache small.
-    """
+    """Cut `passes` permutations of 0..size-1 into batches of `width`, dropping incomplete ones."""
+    # The smallest possible dtype keeps the cache small.
     orders = np.tile(np.arange(size, dtype=np.min_scalar_type(size)), (passes, 1))
     rng.permuted(orders, axis=1, out=orders)
     return orders[:, : size - size % width].reshape(-1, width)
@@ -207,27 +198,17 @@ def _draw_with_replacement(size: int, steps: int, width: int, rng: np.random.Gen
     return rng.integers(size, size=(steps, width)).astype(np.min_scalar_type(size))
 
 
-def _create_weighted_sampler(
-    example_indices: IntArray, epoch_plan: EpochPlan
-) -> _SubsetBatchSampler:
-    """Create a mini-batch sampler over `example_indices` that imitates a `WeightedRandomSampler`.
-
-    `epoch_plan` gives the weights, the batch size, and whether to sample with replacement.
-    """
-    assert epoch_plan.options is not None
-    steps = epoch_plan.length // epoch_plan.batch_size
-    if epoch_plan.options.replacement:
+def _create_weighted_sampler(rows: IntArray, epoch: EpochPlan) -> _SubsetBatchSampler:
+    """Create a mini-batch sampler over `rows` that imitates a `WeightedRandomSampler`."""
+    assert epoch.options is not None
+    steps = epoch.length // epoch.batch_size
+    if epoch.options.replacement:
         # Each block reads all weights, however short the sampler's epoch is.
-        steps = ceil(max(_MIN_BLOCK_DRAWS, len(example_indices)) / epoch_plan.batch_size)
-    block = EpochPlan(
-        epoch_plan.size, steps * epoch_plan.batch_size, epoch_plan.batch_size, epoch_plan.options
-    )
-    return _SubsetBatchSampler(example_indices, steps, partial(_draw_weighted_batches, block))
+        steps = ceil(max(_MIN_BLOCK_DRAWS, len(rows)) / epoch.batch_size)
+    block = EpochPlan(epoch.size, steps * epoch.batch_size, epoch.batch_size, epoch.options)
+    return _SubsetBatchSampler(rows, steps, partial(_draw_weighted_batches, block))
 
 
 def _draw_weighted_batches(block: EpochPlan, rng: np.random.Generator) -> IntArray:
-    """Sample `block.length` examples by their weights, and cut them into batches [steps, b].
-
-    The result indexes the client's examples. `block` also gives the weights and the batch size b.
-    """
+    """Sample `block.length` of a client's examples by their weights, as batches [steps, b]."""
     return block.draw_order(rng).reshape(-1, block.batch_size)

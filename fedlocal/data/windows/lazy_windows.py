@@ -62,9 +62,8 @@ class LazyWindows(TensorWithoutMemory):
     @staticmethod
     def _from_table(table: WindowTable, layout: Tensor | None = None) -> LazyWindows:
         """Return a whole table, or its view with the shape, strides and offset of `layout`."""
-        view = LazyWindows.from_layout(
-            _create_meta_tensor(table) if layout is None else layout, table.device
-        )
+        layout = _create_meta_tensor(table) if layout is None else layout
+        view = LazyWindows.from_layout(layout, table.device)
         view._table = table
         return view
 
@@ -114,9 +113,8 @@ class LazyWindows(TensorWithoutMemory):
         if func is aten.index_select.default and args[0] == 0 and args[1].dim() == 1:
             return table.gather(args[1], columns)
         if func in _MIN_MAX_OPERATIONS and columns and not any((*args, *kwargs.values())):
-            return torch.tensor(
-                table.source.find_token_range(columns)[_MIN_MAX_OPERATIONS[func]]
-            ).to(self.device)
+            extremes = table.source.find_token_range(columns)
+            return torch.tensor(extremes[_MIN_MAX_OPERATIONS[func]]).to(self.device)
         if func is aten.equal.default:
             return self._equals(*args, columns=columns)
         device = kwargs.get("device") or self.device
@@ -159,9 +157,8 @@ class LazyWindows(TensorWithoutMemory):
 
     def _needs_copy(self) -> bool:
         """Return whether reading this view copies its rows instead of sharing the loaded table."""
-        return self._table.loaded is None and len(self._find_spanned_rows()) < len(
-            self._table.source
-        )
+        table = self._table
+        return table.loaded is None and len(self._find_spanned_rows()) < len(table.source)
 
     def _values(self) -> Tensor:
         """Return the values as an ordinary tensor with the same strides, for reading only."""
@@ -222,9 +219,8 @@ def create_lazy_next_token_examples(source: WindowSource) -> tuple[Tensor, Tenso
 
     Both are int64 [n, context] views of the same token windows, shifted by one token.
     """
-    windows = LazyWindows._from_table(
-        WindowTable(source, range(source.context + 1), torch.device("cpu"))
-    )
+    table = WindowTable(source, range(source.context + 1), torch.device("cpu"))
+    windows = LazyWindows._from_table(table)
     return windows[:, :-1], windows[:, 1:]
 
 
@@ -241,9 +237,8 @@ def select_rows_keeping_lazy(values: Tensor, rows: Rows) -> Tensor:
         or not (columns := values._find_source_columns())
     ):
         return values[rows]
-    return LazyWindows._from_table(
-        WindowTable(values._table.source.subset(rows), columns, values.device)
-    )
+    subset = values._table.source.subset(rows)
+    return LazyWindows._from_table(WindowTable(subset, columns, values.device))
 
 
 def append_row_copies(values: Tensor, rows: Rows, token_map: Tensor | None = None) -> Tensor:
@@ -278,10 +273,8 @@ def append_changed_rows(values: Tensor, source_rows: Rows, changed_copies: Tenso
         source_rows: The rows of which `changed_copies` holds modified copies, [m].
         changed_copies: The copies, [m, ...].
     """
-    is_alike = changed_copies.dtype == values.dtype and changed_copies.shape == (
-        len(source_rows),
-        *values.shape[1:],
-    )
+    shape = (len(source_rows), *values.shape[1:])
+    is_alike = changed_copies.dtype == values.dtype and changed_copies.shape == shape
     if (
         not is_alike
         or not isinstance(values, LazyWindows)
@@ -410,36 +403,24 @@ _TABLES_BY_HANDLE: WeakValueDictionary[int, WindowTable] = WeakValueDictionary()
 
 
 def _read_windows(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
-    """Read token windows by row index; this implements the custom torch operator `READ_WINDOWS`.
+    """Read the positions first..stop-1 of the windows `rows`; the kernel of `READ_WINDOWS`.
 
-    Args:
-        handle: One-element tensor with the id of the `WindowTable` to read.
-        rows: Indices of the windows, of any shape.
-        first: First token position to read within each window.
-        stop: The position after the last one to read.
+    `handle` is a one-element tensor with the id of a `WindowTable`, and `rows` may have any shape.
     """
     return _TABLES_BY_HANDLE[int(handle)]._gather_eagerly(rows, range(first, stop))
 
 
 def _read_windows_fake(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
-    """Return an uninitialized tensor of the shape that the operator `READ_WINDOWS` would return.
-
-    Torch calls this fake kernel while tracing or compiling. The shape is
-    [*rows.shape, stop - first].
-    """
+    """Return an uninitialized result of `READ_WINDOWS`, for tracing and compiling."""
     return rows.new_empty((*rows.shape, stop - first))
 
 
 def _read_windows_vmap(
     info: Any, dims: Sequence[int | None], handle: Tensor, rows: Tensor, first: int, stop: int
 ) -> tuple[Tensor, int]:
-    """Read windows for a batch of index tensors; this is the vmap rule of `READ_WINDOWS`.
+    """Return the windows and their batch dimension; the vmap rule of `READ_WINDOWS`.
 
     `dims` has the batch dimension of each operator argument; only `rows` is batched.
-
-    Returns:
-        The tokens at positions first..stop-1 of the windows `rows` in the table with the id
-        `handle`, and the batch dimension of that output, 0.
     """
     return READ_WINDOWS(handle, rows.movedim(dims[1] or 0, 0), first, stop), 0
 

@@ -158,10 +158,8 @@ class WindowSource:
         """Return the smallest and largest token in `columns`, by a cached pass over all rows."""
 
         def compute() -> list[int]:
-            each = [
-                (part.min(), part.max())
-                for _, part in self.iterate_blocks(range(len(self)), columns)
-            ]
+            blocks = self.iterate_blocks(range(len(self)), columns)
+            each = [(part.min(), part.max()) for _, part in blocks]
             return [int(np.min(each)), int(np.max(each))]
 
         key = f"extremes of columns {columns} in {self.fingerprint}"
@@ -377,21 +375,14 @@ def open_mapped_stream(
     stamp = Stamp.from_path(path)
     stream = _OPEN_STREAMS.get((path, stamp, max_tokens, format_name))
     if stream is None:
-        _wait_for_file_timestamp_tick(stamp)
-        stream = _OPEN_STREAMS[path, stamp, max_tokens, format_name] = MappedStream(
-            create_memmap(), max_tokens, path, stamp
-        )
+        # Wait until the last change is older than the resolution of the file system's timestamps.
+        # Any later write then gets a timestamp other than that in `stamp`, and so can be detected.
+        tick = _TICK_SECONDS if stamp.changed % 10**9 else _COARSE_TICK_SECONDS
+        if abs(age := (time.time_ns() - stamp.changed) / 1e9) < tick:
+            time.sleep(tick - age)
+        stream = MappedStream(create_memmap(), max_tokens, path, stamp)
+        _OPEN_STREAMS[path, stamp, max_tokens, format_name] = stream
     return stream
-
-
-def _wait_for_file_timestamp_tick(stamp: Stamp) -> None:
-    """Sleep until a file's last change is older than the file system's timestamp resolution.
-
-    Any later write then gets a timestamp other than that in `stamp`, and so can be detected.
-    """
-    tick = _TICK_SECONDS if stamp.changed % 10**9 else _COARSE_TICK_SECONDS
-    if abs(age := (time.time_ns() - stamp.changed) / 1e9) < tick:
-        time.sleep(tick - age)
 
 
 def load_or_compute_scan(key: str, num_tokens: int, compute: Callable[[], Any]) -> Any:
