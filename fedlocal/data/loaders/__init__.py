@@ -1,1 +1,1 @@
-"""Loaders of datasets; a file is named after its value of `dataset=`."""
+"""Loaders of datasets, each named after its value of `dataset=`, and their shared checks."""

@@ -21,11 +21,7 @@ SHARED_CLASSES_ADVICE = "give all of them one list of classes"
 
 
 def check_class_lists(datasets_by_name: Mapping[str, Any]) -> None:
-    """Refuse datasets that will be combined if they number their classes differently.
-
-    `datasets_by_name` holds the Hugging Face or torch datasets, keyed by their names in the
-    message.
-    """
+    """Refuse datasets that will be combined if they number their classes differently."""
     check_class_numberings(list_class_numberings(datasets_by_name), SHARED_CLASSES_ADVICE)
 
 
@@ -40,31 +36,15 @@ def list_class_numberings(datasets_by_name: Mapping[str, Any]) -> list[ClassNumb
 def _collect_class_numberings(
     datasets_by_name: Mapping[str, Any], cache: dict[int, ClassNumbering]
 ) -> list[ClassNumbering]:
-    """Return the distinct mappings from class name to label index that some datasets declare.
+    """Return the distinct class numberings of datasets, which are keyed by their display names.
 
-    Args:
-        datasets_by_name: The datasets, keyed by their names in messages.
-        cache: The mappings read so far, by dataset `id`, since many subsets may share one dataset.
+    `cache` holds those read so far by dataset `id`, since many subsets may share one dataset.
     """
     distinct = dict[object, ClassNumbering]()
     for name, dataset in datasets_by_name.items():
         for numbering in _find_nested_class_numberings(name, dataset, cache):
             distinct.setdefault((numbering.is_strict, *numbering.numbers.items()), numbering)
     return [*distinct.values()]
-
-
-def check_parquet_class_lists(files: Sequence[Path]) -> None:
-    """Refuse Parquet files whose Hugging Face metadata number the classes differently."""
-    files = [file for file in dict.fromkeys(files) if file.suffix == ".parquet" and file.is_file()]
-    classes_by_file = (
-        {file: _read_parquet_classes(file) for file in files} if len(files) > 1 else {}
-    )
-    for column in dict.fromkeys(column for names in classes_by_file.values() for column in names):
-        numberings = (
-            ClassNumbering(f"{file}, column {column}", index_class_names(names.get(column, ())))
-            for file, names in classes_by_file.items()
-        )
-        check_class_numberings(numberings, "store the names themselves, or use dataset=huggingface")
 
 
 def _find_nested_class_numberings(
@@ -74,11 +54,6 @@ def _find_nested_class_numberings(
 
     A `Subset`, `DataLoader` or `ConcatDataset` is searched recursively, so there may be several.
     The result is empty if no classes are declared, or if a `target_transform` may renumber them.
-
-    Args:
-        dataset_name: The dataset's name in messages.
-        dataset: A torch or Hugging Face dataset, or a `DataLoader`.
-        cache: The mappings read so far, by dataset `id`; it is updated.
     """
     if _has_target_transform(dataset):
         return []
@@ -128,12 +103,12 @@ def _read_class_numbering(dataset_name: str, dataset: Any) -> ClassNumbering:
     )
 
 
-def _has_target_transform(dataset: Any) -> bool:
-    return _get_attribute_or_none(dataset, "target_transform") is not None
-
-
 def _is_whole_number(number: object) -> bool:
     return isinstance(number, Integral) or (isinstance(number, float) and number.is_integer())
+
+
+def _has_target_transform(dataset: Any) -> bool:
+    return _get_attribute_or_none(dataset, "target_transform") is not None
 
 
 def _get_attribute_or_none(dataset: Any, key: str) -> Any:
@@ -141,6 +116,20 @@ def _get_attribute_or_none(dataset: Any, key: str) -> Any:
     # Training does not need the attribute, so a property that fails must not end the run.
     with suppress(Exception):
         return getattr(dataset, key)
+
+
+def check_parquet_class_lists(files: Sequence[Path]) -> None:
+    """Refuse Parquet files whose Hugging Face metadata number the classes differently."""
+    files = [file for file in dict.fromkeys(files) if file.suffix == ".parquet" and file.is_file()]
+    if len(files) < 2:
+        return
+    classes_by_file = {file: _read_parquet_classes(file) for file in files}
+    for column in dict.fromkeys(column for names in classes_by_file.values() for column in names):
+        numberings = (
+            ClassNumbering(f"{file}, column {column}", index_class_names(names.get(column, ())))
+            for file, names in classes_by_file.items()
+        )
+        check_class_numberings(numberings, "store the names themselves, or use dataset=huggingface")
 
 
 def _read_parquet_classes(file: Path) -> dict[str, Sequence[str]]:
@@ -182,11 +171,8 @@ def unify_class_indices(datasets: Sequence[Any], display_name: str) -> list[Any]
     """
     datasets = [*datasets]
     for column in find_conflicting_label_columns([dataset.features for dataset in datasets]):
-        names = [
-            *dict.fromkeys(
-                name for dataset in datasets for name in _get_class_names(dataset.features, column)
-            )
-        ]
+        class_lists = (_get_class_names(dataset.features, column) for dataset in datasets)
+        names = [*dict.fromkeys(name for one in class_lists for name in one)]
         datasets = [_renumber_classes(dataset, column, names, display_name) for dataset in datasets]
         log.warning(
             "%s have different class lists for %s, and are joined by class name: %s",
@@ -248,9 +234,8 @@ def _renumber_classes(dataset: Any, column: str, class_names: list[str], display
             f" class {old_labels.max()}; write all of them with one ClassLabel"
         )
     index_by_name = {name: index for index, name in enumerate(class_names)}
-    new_labels = np.array([*(index_by_name[name] for name in old_names), -1])[
-        np.maximum(old_labels, -1)
-    ]
+    new_index = np.array([*(index_by_name[name] for name in old_names), -1])
+    new_labels = new_index[np.maximum(old_labels, -1)]
     labels = pa.array(new_labels, mask=table[column].is_null().to_numpy())
     return _cast_column(dataset, column, ClassLabel(names=class_names), labels)
 

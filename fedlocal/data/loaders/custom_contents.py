@@ -58,15 +58,9 @@ def build_dataset_from_arrays(
     )
     x_test, y_test = test_arrays or (None, None)
     if are_token_targets(x_train, y_train):
-        vocabulary_size = _infer_vocabulary_size(x_train, y_train, *test_arrays)
+        num_tokens = _infer_vocabulary_size(x_train, y_train, *test_arrays)
         return Dataset(
-            dataset_name,
-            x_train,
-            y_train,
-            x_test,
-            y_test,
-            vocabulary_size,
-            num_tokens=vocabulary_size,
+            dataset_name, x_train, y_train, x_test, y_test, num_tokens, num_tokens=num_tokens
         )
     if are_segmentation_masks(x_train, y_train):
         mask_values = torch.cat([y.unique().long() for y in (y_train, y_test) if y is not None])
@@ -85,21 +79,17 @@ def build_dataset_from_arrays(
             f"dataset {dataset_name}: y_train is {dtypes}; give both as integers for classes, or"
             " both as floats for regression"
         )
-    num_classes = (
-        None if targets[0].is_floating_point() else _infer_num_classes(dataset_name, targets)
-    )
-    num_classes = num_classes and max(num_classes, min_classes)
+    num_classes = None
+    if not targets[0].is_floating_point():
+        if len(targets[0]) == 0:
+            raise ValueError(f"dataset {dataset_name}: the train set is empty")
+        count = count_classes(torch.cat(targets).numpy(force=True), f"dataset {dataset_name}")
+        num_classes = count and max(count, min_classes)
     are_tokens = x_train.dtype in (torch.int16, torch.int32, torch.int64)
-    vocabulary_size = _infer_vocabulary_size(x_train, *test_arrays[:1]) if are_tokens else None
+    num_tokens = _infer_vocabulary_size(x_train, *test_arrays[:1]) if are_tokens else None
     test_targets = targets[1] if len(targets) > 1 else None
     return Dataset(
-        dataset_name,
-        x_train,
-        targets[0],
-        x_test,
-        test_targets,
-        num_classes,
-        num_tokens=vocabulary_size,
+        dataset_name, x_train, targets[0], x_test, test_targets, num_classes, num_tokens=num_tokens
     )
 
 
@@ -132,13 +122,6 @@ def _convert_targets(
             " indices [n] (for one-hot rows use y.argmax(1)), and regression targets are floats"
         )
     return y.to(torch.int64)
-
-
-def _infer_num_classes(dataset_name: str, labels_by_split: Sequence[Tensor]) -> int:
-    """Count classes as the largest label plus one."""
-    if len(labels_by_split[0]) == 0:
-        raise ValueError(f"dataset {dataset_name}: the train set is empty")
-    return count_classes(torch.cat([*labels_by_split]).numpy(force=True), f"dataset {dataset_name}")
 
 
 @dataclass(frozen=True)
@@ -184,11 +167,6 @@ def has_per_client_datasets(loader_result: Any) -> bool:
 
 def key_datasets_by_display_name(sets: Any, split_name: str, dataset_name: str) -> dict[str, Any]:
     """Return a dataset, or a list of per-client datasets, as a dict keyed by display name.
-
-    Args:
-        sets: The dataset or the list.
-        split_name: "train" or "test".
-        dataset_name: Name of the whole dataset.
 
     Raises:
         ValueError: An entry of a list is no dataset, or is empty.
@@ -245,23 +223,17 @@ def infer_client_id_kwargs(
             dataset_name,
         )
         return {}
-    return _build_client_id_kwargs(*_factorize_client_ids(splits, dataset_name), dataset_name) | {
-        "has_optional_ids": True
-    }
+    names, ids = _factorize_client_ids(splits, dataset_name)
+    return _build_client_id_kwargs(names, ids, dataset_name) | {"has_optional_ids": True}
 
 
 def _factorize_client_ids(
     splits: Sequence[CustomSplit], dataset_name: str
 ) -> tuple[list[str], list[IntArray]]:
-    """Read the `client_ids` attribute of a user's datasets, and number the clients from 0.
-
-    Args:
-        splits: The training split, then any test split. Splits without the attribute are skipped.
-        dataset_name: The dataset's name, for messages.
+    """Read the `client_ids` attribute of the splits that have one, and number the clients from 0.
 
     Returns:
-        The sorted distinct ids as strings, and for each split an array with every example's index
-        into that list.
+        The sorted distinct ids as strings, and for each split every example's index into them.
     """
     ids = [
         read_per_example_attribute(split.sets_by_name, split.examples.x, _CLIENT_IDS_ATTRIBUTE)
@@ -311,13 +283,8 @@ def _build_client_id_kwargs(
 ) -> dict[str, Any]:
     """Return the `Dataset` arguments `client_names`, `client_ids` and any `test_client_ids`.
 
+    `client_ids_by_split` has the client index of each training example, then of any test examples.
     A warning is logged if test examples belong to clients that have no training examples.
-
-    Args:
-        client_names: The name of each client, or None.
-        client_ids_by_split: The client index of each training example, then optionally that of each
-            test example.
-        dataset_name: The dataset's name, for the warning.
     """
     fields = {"client_names": client_names, "client_ids": client_ids_by_split[0]}
     if len(client_ids_by_split) == 1:

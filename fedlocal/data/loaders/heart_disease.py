@@ -1,24 +1,17 @@
-"""UCI's heart disease data, with one client for each of the four hospitals.
+"""UCI's heart disease data, with one client for each of the four hospitals, in two encodings.
 
     Janosi, Steinbrunn, Pfisterer, Detrano. 1989. https://doi.org/10.24432/C52P4X
     As federated data: du Terrail et al. FLamby. 2022. https://arxiv.org/abs/2210.04620
-
-Columns: all 13 are kept. age, trestbps, chol, thalach, oldpeak and ca (a count) are numbers,
-standardized; sex, fbs and exang are 0 or 1; cp, restecg, slope and thal are one-hot encoded. That
-makes 22 features.
-
-Differences from FLamby's Fed-Heart-Disease: it drops slope, ca and thal, most of whose values are
-missing outside Cleveland, and then every patient with a missing value, which leaves 740 of 920. We
-keep all and impute. A cholesterol or blood pressure of 0, as all of Switzerland's cholesterol, is
-not a measurement and counts as missing. `flamby_heart` preprocesses the files as FLamby does.
-
-UCI's heart disease data, preprocessed and split as FLamby's Fed-Heart-Disease.
-
-    du Terrail et al. FLamby. 2022. https://arxiv.org/abs/2210.04620
     https://github.com/owkin/FLamby, flamby/datasets/fed_heart_disease/dataset.py
 
-The columns slope, ca and thal are dropped, and then every patient with a missing value. A
-cholesterol or blood pressure of 0 counts as a measurement, unlike in `heart_disease`.
+`heart_disease` keeps all patients and all 13 columns, and imputes missing values. age, trestbps,
+chol, thalach, oldpeak and ca (a count) are numbers, standardized; sex, fbs and exang are 0 or 1;
+cp, restecg, slope and thal are one-hot encoded. That makes 22 features. A cholesterol or blood
+pressure of 0, as all of Switzerland's cholesterol, is not a measurement and counts as missing.
+
+`flamby_heart` preprocesses and splits the files as FLamby's Fed-Heart-Disease. It drops slope, ca
+and thal, most of whose values are missing outside Cleveland, and then every patient with a missing
+value, which leaves 740 of 920. A cholesterol or blood pressure of 0 counts as a measurement.
 """
 
 from collections.abc import Sequence
@@ -29,7 +22,6 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.files import require_file
@@ -41,7 +33,7 @@ from fedlocal.data.tables.fitting import Target
 from fedlocal.data.tables.preparation import Preparation, find_schema_warnings
 from fedlocal.data.tables.public import read_public_column_metadata
 from fedlocal.data.tables.sheets import add_location_to_cell_errors
-from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -61,19 +53,14 @@ CATEGORY_LEVELS = {
     "slope": (1, 2, 3),
     "thal": (3, 6, 7),
 }
-ZERO_IS_MISSING_COLUMNS = ("trestbps", "chol")
-REQUIRED_COLUMNS = ("age", "sex", "cp")
-# Taken from training examples; see `Dataset.learnt`.
-_FITTED_STATISTICS = ("means, deviations and medians of numbers", "the most frequent levels")
-
-_NUMERIC_COLUMNS = ("age", "sex", "trestbps", "chol", "fbs", "thalach", "exang", "oldpeak")
-_ONE_HOT_COLUMNS = ("cp", "restecg")
-_TRAIN_FRACTION = 0.66
-_SPLIT_SEED = 43
-# Added to each standard deviation.
-_EPSILON = 1e-9
-# Taken from training examples; see `Dataset.learnt`.
+_ZERO_IS_MISSING_COLUMNS = ("trestbps", "chol")
+_REQUIRED_COLUMNS = ("age", "sex", "cp")
+# What `flamby_heart` takes from training examples; see `Dataset.learnt`.
 FITTED_STATISTICS = "each hospital's means and deviations"
+_FLAMBY_NUMERIC_COLUMNS = ("age", "sex", "trestbps", "chol", "fbs", "thalach", "exang", "oldpeak")
+_FLAMBY_ONE_HOT_COLUMNS = ("cp", "restecg")
+_FLAMBY_TRAIN_FRACTION = 0.66
+_FLAMBY_SPLIT_SEED = 43
 
 
 def heart_disease(
@@ -125,6 +112,7 @@ def heart_disease(
     train = [table[rows] for table, (rows, _) in zip(tables, splits, strict=True)]
     test = [table[rows] for table, (_, rows) in zip(tables, splits, strict=True)]
     if preparation is None:
+        learnt = ("means, deviations and medians of numbers", "the most frequent levels")
         pooled = _fit_statistics(np.concatenate(train))
         # A hospital that is held out entirely uses the statistics of the others.
         statistics = [
@@ -135,18 +123,27 @@ def heart_disease(
         else:
             missing_counts = np.isnan(np.concatenate(train)).sum(0).tolist()
             terms = _build_feature_metadata(pooled, missing_counts)
-        x_train, x_test = (
-            _encode_hospitals(part, statistics, indicators) for part in (train, test)
+        x_train, x_test = (_encode_tables(part, statistics, indicators) for part in (train, test))
+    elif per_hospital:
+        raise ValueError(
+            "dataset heart_disease: per_hospital fits the statistics that preparation already"
+            " provides; set only one of the two"
         )
     else:
-        preprocessing = _load_public_preprocessing(Path(path), preparation, per_hospital)
+        # Nothing is fitted on patient data, so this preprocessing reveals nothing about them.
+        learnt = ()
+        public = read_public_column_metadata(preparation)
+        public = replace(public, target=Target("disease", ("0", "1")))
+        preprocessing = public.build_preparation(Path(path), COLUMNS, COLUMNS)
+        for line in preprocessing.lines():
+            log.warning("%s", line)
         terms = preprocessing.terms
         x_train, x_test = (
             _encode_with_public_preprocessing(part, preprocessing, indicators)
             for part in (train, test)
         )
     if terms and indicators:
-        terms += [Term(f"{name} missing") for name in COLUMNS if name not in REQUIRED_COLUMNS]
+        terms += [Term(f"{name} missing") for name in COLUMNS if name not in _REQUIRED_COLUMNS]
     y_train = np.concatenate([y[rows] for y, (rows, _) in zip(labels, splits, strict=True)])
     y_test = np.concatenate([y[rows] for y, (_, rows) in zip(labels, splits, strict=True)])
     return Dataset(
@@ -159,37 +156,10 @@ def heart_disease(
         client_ids=_build_client_ids(train),
         test_client_ids=_build_client_ids(test),
         client_names=HOSPITALS,
-        learnt=_FITTED_STATISTICS if preparation is None else (),
+        learnt=learnt,
         set_aside=("test",),
         terms=terms,
     )
-
-
-def _load_public_preprocessing(
-    dataset_folder: Path, public_ranges_file: str, per_hospital: bool
-) -> Preparation:
-    """Build the feature preprocessing from publicly known value ranges and categories.
-
-    Nothing is fitted on patient data, so the preprocessing reveals nothing about the patients.
-
-    Args:
-        dataset_folder: The dataset's folder.
-        public_ranges_file: The file that declares each column's range or categories.
-        per_hospital: Whether the user also asked for statistics fitted per hospital, which
-            conflicts with the file and raises ValueError.
-    """
-    if per_hospital:
-        raise ValueError(
-            "dataset heart_disease: per_hospital fits the statistics that preparation already"
-            " provides; set only one of the two"
-        )
-    public = replace(
-        read_public_column_metadata(public_ranges_file), target=Target("disease", ("0", "1"))
-    )
-    preprocessing = public.build_preparation(dataset_folder, COLUMNS, COLUMNS)
-    for line in preprocessing.lines():
-        log.warning("%s", line)
-    return preprocessing
 
 
 def _encode_with_public_preprocessing(
@@ -211,11 +181,6 @@ def _encode_with_public_preprocessing(
     return torch.from_numpy(np.concatenate(parts, axis=1).astype(np.float32))
 
 
-def _build_client_ids(tables: list[FloatArray]) -> NDArray[np.int64]:
-    """Return the hospital index of each patient, [n], given one table of patients per hospital."""
-    return np.repeat(np.arange(len(tables)), [len(table) for table in tables])
-
-
 class _ColumnStatistics(NamedTuple):
     """Statistics for imputing and standardizing the 13 columns.
 
@@ -230,60 +195,20 @@ class _ColumnStatistics(NamedTuple):
     std: FloatArray
 
 
-def _read_cleaned_hospital(folder: Path, hospital: str) -> tuple[FloatArray, NDArray[np.int64]]:
-    """Read a hospital's columns and labels; a cholesterol or blood pressure of 0 becomes NaN."""
-    table, labels = read_hospital(folder, hospital, "heart_disease")
-    return np.where((table == 0) & np.isin(COLUMNS, ZERO_IS_MISSING_COLUMNS), np.nan, table), labels
-
-
-def read_hospital(
-    folder: Path, hospital: str, loader_name: str
-) -> tuple[FloatArray, NDArray[np.int64]]:
-    """Read a hospital's columns, [n, 13] with NaN for "?", and its labels [n].
-
-    Raises:
-        FileNotFoundError: The file is missing; the message names the `loader_name`.
-        ValueError: A malformed line.
-    """
-    file = require_file(
-        folder / f"processed.{hospital}.data", loader_name, "one of UCI's four processed files"
-    )
-    sheet = read_table_file(file, encoding="utf-8", names=COLUMNS[:1])
-    if sheet.frame.shape[1] != len(COLUMNS) + 1:
-        raise ValueError(f"{file}: {sheet.frame.shape[1]} columns; {len(COLUMNS) + 1} needed")
-    frame = sheet.frame.set_axis([*COLUMNS, "target"], axis=1)
-    with add_location_to_cell_errors([sheet]):
-        table = np.column_stack([column_to_floats(cells) for _, cells in frame.items()])
-        for name in (*REQUIRED_COLUMNS, "target"):
-            if frame[name].hasnans:
-                raise BadCell(frame[name][frame[name].isna()], "but every patient needs a value")
-        for name, levels in (CATEGORY_LEVELS | {"target": (0, 1, 2, 3, 4)}).items():
-            if (is_other := frame[name].notna() & ~frame[name].isin(levels)).any():
-                raise BadCell(frame[name][is_other], f"which is none of {levels}")
-    return table[:, :-1], (table[:, -1] > 0).astype(np.int64)
-
-
 def _fit_statistics(table: FloatArray) -> _ColumnStatistics:
     """Compute each column's imputation value, mean and std from training rows, [n, 13]."""
-    pairs = zip(COLUMNS, table.T, strict=True)
-    fill = np.array([_choose_fill_value(name, column[~np.isnan(column)]) for name, column in pairs])
+    fill = np.zeros(len(COLUMNS))
+    for index, name in enumerate(COLUMNS):
+        observed = table[~np.isnan(table[:, index]), index]
+        if name in CATEGORY_LEVELS:
+            levels = CATEGORY_LEVELS[name]
+            # The lowest level wins a tie, and is also used if none was measured.
+            fill[index] = levels[np.argmax([np.count_nonzero(observed == one) for one in levels])]
+        elif len(observed):
+            fill[index] = np.median(observed)
     filled = np.where(np.isnan(table), fill, table)
     std = filled.std(axis=0)
     return _ColumnStatistics(fill, filled.mean(axis=0), np.where(std > 0, std, 1.0))
-
-
-def _choose_fill_value(column_name: str, observed_values: FloatArray) -> float:
-    """Return a column's imputation value: the most frequent category, or the median of numbers.
-
-    `column_name` is the column's name, and `observed_values` holds its non-missing training values.
-    """
-    if column_name in CATEGORY_LEVELS:
-        # The lowest level wins a tie, and is also used if none was measured.
-        return max(
-            CATEGORY_LEVELS[column_name],
-            key=lambda level: np.count_nonzero(observed_values == level),
-        )
-    return float(np.median(observed_values)) if len(observed_values) else 0.0
 
 
 def _build_feature_metadata(statistics: _ColumnStatistics, missing_counts: list[int]) -> list[Term]:
@@ -302,40 +227,32 @@ def _build_feature_metadata(statistics: _ColumnStatistics, missing_counts: list[
     return [term._replace(filled=missing_counts[COLUMNS.index(term.column)]) for term in terms]
 
 
-def _encode_hospitals(
-    tables: list[FloatArray], statistics: list[_ColumnStatistics], adds_missing_flags: bool
-) -> torch.Tensor:
-    """Encode each hospital's table with its statistics, and concatenate the tables as float32."""
-    encoded = [
-        _encode_table(t, fit, adds_missing_flags) for t, fit in zip(tables, statistics, strict=True)
-    ]
-    return torch.from_numpy(np.concatenate(encoded).astype(np.float32))
-
-
 def _build_missing_indicators(table: FloatArray) -> FloatArray:
     """Return missing-value indicators (1 = missing) for the columns that may have gaps."""
-    return np.isnan(table[:, [name not in REQUIRED_COLUMNS for name in COLUMNS]]) * 1.0
+    return np.isnan(table[:, [name not in _REQUIRED_COLUMNS for name in COLUMNS]]) * 1.0
 
 
-def _encode_table(
-    table: FloatArray, statistics: _ColumnStatistics, adds_missing_flags: bool
-) -> FloatArray:
-    """Impute, standardize and one-hot encode a table; `adds_missing_flags` flags missing values."""
-    missing = np.isnan(table)
-    filled = np.where(missing, statistics.fill, table)
-    scaled = (filled - statistics.mean) / statistics.std
-    features = []
-    for index, name in enumerate(COLUMNS):
-        levels = CATEGORY_LEVELS.get(name)
-        if levels is None:
-            features.append(scaled[:, index, None])
-        elif len(levels) == 2:
-            features.append(filled[:, index, None])
-        else:
-            features.append((filled[:, index, None] == levels).astype(np.float64))
-    if adds_missing_flags:
-        features.append(_build_missing_indicators(table))
-    return np.concatenate(features, axis=1)
+def _encode_tables(
+    tables: list[FloatArray], statistics: list[_ColumnStatistics], adds_missing_flags: bool
+) -> torch.Tensor:
+    """Impute, standardize and one-hot encode each hospital's table, as float32 [n, d]."""
+    encoded = []
+    for table, fitted in zip(tables, statistics, strict=True):
+        filled = np.where(np.isnan(table), fitted.fill, table)
+        scaled = (filled - fitted.mean) / fitted.std
+        features = []
+        for index, name in enumerate(COLUMNS):
+            levels = CATEGORY_LEVELS.get(name)
+            if levels is None:
+                features.append(scaled[:, index, None])
+            elif len(levels) == 2:
+                features.append(filled[:, index, None])
+            else:
+                features.append((filled[:, index, None] == levels).astype(np.float64))
+        if adds_missing_flags:
+            features.append(_build_missing_indicators(table))
+        encoded.append(np.concatenate(features, axis=1))
+    return torch.from_numpy(np.concatenate(encoded).astype(np.float32))
 
 
 class _PatientExamples(NamedTuple):
@@ -370,71 +287,88 @@ def flamby_heart(path: str | Path) -> Dataset:
         ValueError: A malformed line, or a hospital with fewer than four complete patients.
     """
     folder = Path(path).expanduser()
-    hospital_splits = (_preprocess_hospital(folder, hospital) for hospital in HOSPITALS)
-    train, test = zip(*hospital_splits, strict=True)
+    hospitals = (_preprocess_as_flamby(folder, hospital) for hospital in HOSPITALS)
+    train, test = zip(*hospitals, strict=True)
     return Dataset(
         "flamby_heart",
-        *_concat_hospitals(train),
-        *_concat_hospitals(test),
+        torch.from_numpy(np.concatenate([one.x for one in train])).float(),
+        torch.from_numpy(np.concatenate([one.y for one in train])),
+        torch.from_numpy(np.concatenate([one.x for one in test])).float(),
+        torch.from_numpy(np.concatenate([one.y for one in test])),
         num_classes=2,
-        client_ids=_build_hospital_ids(train),
-        test_client_ids=_build_hospital_ids(test),
+        client_ids=_build_client_ids([one.x for one in train]),
+        test_client_ids=_build_client_ids([one.x for one in test]),
         client_names=HOSPITALS,
         learnt=(FITTED_STATISTICS,),
         set_aside=("test",),
     )
 
 
-def _preprocess_hospital(folder: Path, hospital: str) -> tuple[_PatientExamples, _PatientExamples]:
+def _preprocess_as_flamby(folder: Path, hospital: str) -> tuple[_PatientExamples, _PatientExamples]:
     """Return the standardized training and test patients of a hospital, in the file's order."""
-    x, y = _encode_complete_rows(*read_hospital(folder, hospital, "flamby_heart"))
+    from sklearn.model_selection import train_test_split
+
+    table, y = _read_hospital(folder, hospital, "flamby_heart")
+    columns = dict(zip(COLUMNS, table.T, strict=True))
+    used = [columns[name] for name in (*_FLAMBY_NUMERIC_COLUMNS, *_FLAMBY_ONE_HOT_COLUMNS)]
+    is_complete = ~np.isnan(used).any(0)
+    features = [columns[name] for name in _FLAMBY_NUMERIC_COLUMNS]
+    for name in _FLAMBY_ONE_HOT_COLUMNS:
+        features += [columns[name] == level for level in CATEGORY_LEVELS[name][1:]]
+    x = np.column_stack(features)[is_complete]
+    y = y[is_complete]
     if len(y) < 4:
         raise ValueError(
             f"dataset flamby_heart: {hospital} has {len(y)} patients without missing values, and"
             f" at least 4 are needed; {folder} should hold UCI's files as published"
         )
-    is_test = np.isin(np.arange(len(y)), _choose_test_rows(y))
-    x = (x - x[~is_test].mean(0)) / (x[~is_test].std(0, ddof=1) + _EPSILON)
+
+    _, test_rows = train_test_split(
+        np.arange(len(y)),
+        train_size=_FLAMBY_TRAIN_FRACTION,
+        test_size=1 - _FLAMBY_TRAIN_FRACTION,
+        random_state=_FLAMBY_SPLIT_SEED,
+        stratify=y if np.bincount(y, minlength=2).min() > 2 else None,
+    )
+    is_test = np.isin(np.arange(len(y)), test_rows)
+    x = (x - x[~is_test].mean(0)) / (x[~is_test].std(0, ddof=1) + 1e-9)
     return _PatientExamples(x[~is_test], y[~is_test]), _PatientExamples(x[is_test], y[is_test])
 
 
-def _encode_complete_rows(table: FloatArray, y: NDArray[np.int64]) -> _PatientExamples:
-    """Drop patients with missing values, and encode the others as FLamby's 13 features.
+def _read_cleaned_hospital(folder: Path, hospital: str) -> tuple[FloatArray, NDArray[np.int64]]:
+    """Read a hospital's columns and labels; a cholesterol or blood pressure of 0 becomes NaN."""
+    table, labels = _read_hospital(folder, hospital, "heart_disease")
+    is_missing = (table == 0) & np.isin(COLUMNS, _ZERO_IS_MISSING_COLUMNS)
+    return np.where(is_missing, np.nan, table), labels
 
-    `table` has one hospital's raw columns, and `y` its labels. The columns slope, ca and thal are
-    ignored; cp and restecg are one-hot encoded without their first categories.
+
+def _read_hospital(
+    folder: Path, hospital: str, loader_name: str
+) -> tuple[FloatArray, NDArray[np.int64]]:
+    """Read a hospital's columns, [n, 13] with NaN for "?", and its labels [n].
+
+    Raises:
+        FileNotFoundError: The file is missing; the message names the `loader_name`.
+        ValueError: A malformed line.
     """
-    columns = dict(zip(COLUMNS, table.T, strict=True))
-    is_complete = ~np.isnan([columns[name] for name in (*_NUMERIC_COLUMNS, *_ONE_HOT_COLUMNS)]).any(
-        0
+    file = require_file(
+        folder / f"processed.{hospital}.data", loader_name, "one of UCI's four processed files"
     )
-    levels = [
-        columns[name] == level for name in _ONE_HOT_COLUMNS for level in CATEGORY_LEVELS[name][1:]
-    ]
-    x = np.column_stack([*(columns[name] for name in _NUMERIC_COLUMNS), *levels])
-    return _PatientExamples(x[is_complete], y[is_complete])
+    sheet = read_table_file(file, encoding="utf-8", names=COLUMNS[:1])
+    if sheet.frame.shape[1] != len(COLUMNS) + 1:
+        raise ValueError(f"{file}: {sheet.frame.shape[1]} columns; {len(COLUMNS) + 1} needed")
+    frame = sheet.frame.set_axis([*COLUMNS, "target"], axis=1)
+    with add_location_to_cell_errors([sheet]):
+        table = np.column_stack([column_to_floats(cells) for _, cells in frame.items()])
+        for name in (*_REQUIRED_COLUMNS, "target"):
+            if frame[name].hasnans:
+                raise BadCell(frame[name][frame[name].isna()], "but every patient needs a value")
+        for name, levels in (CATEGORY_LEVELS | {"target": (0, 1, 2, 3, 4)}).items():
+            if (is_other := frame[name].notna() & ~frame[name].isin(levels)).any():
+                raise BadCell(frame[name][is_other], f"which is none of {levels}")
+    return table[:, :-1], (table[:, -1] > 0).astype(np.int64)
 
 
-def _choose_test_rows(y: NDArray[np.int64]) -> IntArray:
-    """Return the indices of one hospital's test patients in FLamby's fixed split."""
-    from sklearn.model_selection import train_test_split
-
-    _, rows = train_test_split(
-        np.arange(len(y)),
-        train_size=_TRAIN_FRACTION,
-        test_size=1 - _TRAIN_FRACTION,
-        random_state=_SPLIT_SEED,
-        stratify=y if np.bincount(y, minlength=2).min() > 2 else None,
-    )
-    return np.asarray(rows)
-
-
-def _concat_hospitals(hospitals: tuple[_PatientExamples, ...]) -> tuple[Tensor, Tensor]:
-    """Return the concatenated float32 inputs and the labels of all hospitals."""
-    x, y = (torch.from_numpy(np.concatenate(part)) for part in zip(*hospitals, strict=True))
-    return x.float(), y
-
-
-def _build_hospital_ids(hospitals: tuple[_PatientExamples, ...]) -> NDArray[np.int64]:
-    """Return the hospital index of each patient, [n]."""
-    return np.repeat(np.arange(len(hospitals)), [len(each.y) for each in hospitals])
+def _build_client_ids(tables: list[FloatArray]) -> NDArray[np.int64]:
+    """Return the hospital index of each patient, [n], given one table of patients per hospital."""
+    return np.repeat(np.arange(len(tables)), [len(table) for table in tables])

@@ -60,8 +60,17 @@ def libsvm(
         ValueError: A malformed line (named by its number), an index above num_features, labels
             of classes that are not integers, only one class.
     """
-    files = _resolve_data_files(path, test)
-    path = files[0]
+    path = require_file(path, "libsvm", _EXPECTED_CONTENT)
+    files = [path]
+    if test is not None:
+        files.append(require_file(test, "libsvm", _EXPECTED_CONTENT))
+        if files[1].samefile(path):
+            raise ValueError(f"dataset.test={test} is also the training file; give another one")
+    else:
+        stem = path.name.removesuffix(".gz").removesuffix(".tr").removesuffix(".train")
+        official = (path.with_name(stem + end) for end in (".t", ".t.gz", ".test", ".test.gz"))
+        if other := next(filter(Path.is_file, official), None):
+            log.warning("%s is not read; dataset.test=%s makes it the test set", other.name, other)
     if task not in (None, "classification", "regression"):
         raise ValueError(
             f"dataset.task must be classification, regression or null (None), got {task!r}"
@@ -112,21 +121,6 @@ def libsvm(
         set_aside=("test",) if test is None else (),
         vocabulary=Vocabulary(classes=() if is_regression else [str(int(one)) for one in classes]),
     )
-
-
-def _resolve_data_files(path: str | Path, test: str | Path | None) -> list[Path]:
-    """Return the file to train on, and the file to test on if one is given."""
-    file = require_file(path, "libsvm", _EXPECTED_CONTENT)
-    if test is not None:
-        test_file = require_file(test, "libsvm", _EXPECTED_CONTENT)
-        if test_file.samefile(file):
-            raise ValueError(f"dataset.test={test} is also the training file; give another one")
-        return [file, test_file]
-    stem = file.name.removesuffix(".gz").removesuffix(".tr").removesuffix(".train")
-    official = (file.with_name(stem + ending) for ending in (".t", ".t.gz", ".test", ".test.gz"))
-    if sibling := next(filter(Path.is_file, official), None):
-        log.warning("%s is not read; dataset.test=%s makes it the test set", sibling.name, sibling)
-    return [file]
 
 
 def _read_files(files: list[Path], num_features: int | None) -> tuple[np.ndarray, list[np.ndarray]]:

@@ -143,11 +143,6 @@ def check_class_numberings(numberings: Iterable[ClassNumbering], advice: str) ->
             names.update(numbering.numbers)
 
 
-def _are_named_by_index(class_indices: Mapping[str, int]) -> bool:
-    """Return whether every class is named after its own label index: "0", "1", ..."""
-    return all(name == str(number) for name, number in class_indices.items())
-
-
 def _describe_difference(one: ClassNumbering, other: ClassNumbering) -> str:
     """Describe the first difference between two numberings; "" if there is none."""
     first, second = _align_class_name_spellings(one, other)
@@ -181,7 +176,8 @@ def _align_class_name_spellings(
     second = other.numbers
     for indices, names in permutations((first, second)):
         # The names "0", "1", ... say nothing about classes with real names.
-        if _are_named_by_index(indices) and not any(map(str.isdigit, names)):
+        are_named_by_index = all(name == str(number) for name, number in indices.items())
+        if are_named_by_index and not any(map(str.isdigit, names)):
             return {}, {}
     spellings = {fold_name(name): name for name in first}
     if len(spellings) < len(first) or len({*map(fold_name, second)}) < len(second):

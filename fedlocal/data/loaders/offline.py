@@ -1,10 +1,6 @@
 """Datasets that need no download: least squares, FedProx's Synthetic, and scikit-learn's digits.
 
-Synthetic(alpha, beta): the generated federated dataset of FedProx.
-
-Each client has a softmax model of its own, which labels inputs from a distribution of its own.
-alpha sets how much the clients' models differ, and beta how much their inputs differ. Sizes are
-heavy-tailed.
+`synthetic` generates Synthetic(alpha, beta), whose clients have heavy-tailed sizes:
 
     T. Li, Sahu, Zaheer, Sanjabi, Talwalkar, Smith. Federated Optimization in Heterogeneous
     Networks. MLSys 2020. https://arxiv.org/abs/1812.06127
@@ -32,14 +28,14 @@ from fedlocal.data.stratified_split import check_test_fraction, stratified_split
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checks import check_number
 
-NUM_FEATURES = 60
-NUM_CLASSES = 10
+_NUM_FEATURES = 60
+_NUM_CLASSES = 10
 # Standard deviation of feature j = 1..60: the covariance is diagonal, j^-1.2.
-INPUT_STD = np.arange(1, NUM_FEATURES + 1) ** -0.6
+INPUT_STD = np.arange(1, _NUM_FEATURES + 1) ** -0.6
 
 # Mean and std over all pixels of the 1,797 images, divided by 16. Not per pixel: some are always 0.
-_MEAN = 0.3053
-_STD = 0.3760
+_DIGITS_MEAN = 0.3053
+_DIGITS_STD = 0.3760
 
 
 def quadratic(
@@ -102,13 +98,19 @@ def quadratic(
     for client in range(num_clients):
         # Stream 0 is the common point's; a client's problem does not depend on how many there are.
         rng = np.random.default_rng([seed, 1 + client])
-        design = _draw_design_matrix(rng, examples_per_client, eigenvalues)
+        # A_i, [examples_per_client, dim], whose Hessian has exactly these eigenvalues.
+        rows, _ = np.linalg.qr(rng.standard_normal((examples_per_client, dim)))
+        directions, _ = np.linalg.qr(rng.standard_normal((dim, dim)))
+        design = (rows * np.sqrt(examples_per_client * eigenvalues)) @ directions.T
         minimizer = common + heterogeneity * rng.standard_normal(dim)
         offsets = 0.0
         if noise:
+            # Draw identical, adjacent pairs of rows with the same Gram matrix A_i' A_i.
+            rows, _ = np.linalg.qr(rng.standard_normal((examples_per_client // 2, dim)))
+            _, root = np.linalg.qr(design)
+            design = np.repeat(rows @ root / np.sqrt(2), 2, axis=0)
             # Opposite offsets of equal rows cancel in the full gradient, and are uncorrelated with
             # the choice of the row. The rows' mean squared norm is the trace of the Hessian.
-            design = _draw_design_with_paired_rows(rng, design)
             offsets = np.resize([noise, -noise], len(design)) / np.sqrt(eigenvalues.sum())
         designs.append(design)
         targets.append(design @ minimizer + offsets)
@@ -128,31 +130,6 @@ def quadratic(
         learnt=(),
         set_aside=(),
     )
-
-
-def _draw_design_matrix(
-    rng: np.random.Generator, num_rows: int, eigenvalues: FloatArray
-) -> FloatArray:
-    """Draw a random least-squares matrix A, [num_rows, dim], with a given Hessian spectrum.
-
-    The Hessian A.T @ A / num_rows has exactly the `eigenvalues`, [dim].
-    """
-    dim = len(eigenvalues)
-    rows, _ = np.linalg.qr(rng.standard_normal((num_rows, dim)))
-    directions, _ = np.linalg.qr(rng.standard_normal((dim, dim)))
-    return (rows * np.sqrt(num_rows * eigenvalues)) @ directions.T
-
-
-def _draw_design_with_paired_rows(rng: np.random.Generator, design: FloatArray) -> FloatArray:
-    """Draw a least-squares matrix whose rows come in identical, adjacent pairs.
-
-    The result has the same shape and the same Gram matrix A.T @ A as `design`. Giving the two rows
-    of a pair opposite target offsets adds gradient noise without changing the full gradient.
-    """
-    num_rows, dim = design.shape
-    rows, _ = np.linalg.qr(rng.standard_normal((num_rows // 2, dim)))
-    _, root = np.linalg.qr(design)
-    return np.repeat(rows @ root / np.sqrt(2), 2, axis=0)
 
 
 def synthetic(
@@ -195,7 +172,16 @@ def synthetic(
     for client in range(num_clients):
         # Stream 0 is the shared model's.
         rng = np.random.default_rng([seed, 1 + client])
-        x, y = _generate_client_data(rng, alpha, beta, shared_model)
+        size = int(rng.lognormal(4.0, 2.0)) + 50
+        if shared_model is None:
+            weight, bias = _draw_softmax_model(rng, mean=rng.normal(0.0, alpha))
+            input_mean_mean = rng.normal(0.0, beta)
+            input_mean = rng.normal(input_mean_mean, 1.0, _NUM_FEATURES)
+        else:
+            weight, bias = shared_model
+            input_mean = np.zeros(_NUM_FEATURES)
+        x = input_mean + INPUT_STD * rng.standard_normal((size, _NUM_FEATURES))
+        y = np.argmax(x @ weight + bias, axis=1)
         cut = int((1 - test_fraction) * len(y))
         train.append((x[:cut], y[:cut]))
         test.append((x[cut:], y[cut:]))
@@ -206,7 +192,7 @@ def synthetic(
         "synthetic",
         *_concat_clients(train),
         *_concat_clients(test),
-        NUM_CLASSES,
+        _NUM_CLASSES,
         client_ids=client_ids[0],
         test_client_ids=client_ids[1],
         learnt=(),
@@ -216,35 +202,8 @@ def synthetic(
 
 def _draw_softmax_model(rng: np.random.Generator, mean: float) -> tuple[FloatArray, FloatArray]:
     """Draw the weight and bias of a softmax model from N(mean, 1)."""
-    weight = rng.normal(mean, 1.0, (NUM_FEATURES, NUM_CLASSES))
-    return weight, rng.normal(mean, 1.0, NUM_CLASSES)
-
-
-def _generate_client_data(
-    rng: np.random.Generator,
-    alpha: float,
-    beta: float,
-    iid_labeling_model: tuple[FloatArray, FloatArray] | None,
-) -> tuple[FloatArray, NDArray[np.int64]]:
-    """Draw one client's Gaussian inputs, [n, 60], and their labels from a softmax model, [n].
-
-    Args:
-        rng: The client's random generator, which also draws n.
-        alpha: Standard deviation, across clients, of the mean of the model's parameters.
-        beta: Standard deviation, across clients, of the center of the input means.
-        iid_labeling_model: For IID data, the (weight, bias) that all clients use; `alpha` and
-            `beta` are then ignored. None draws a model for this client.
-    """
-    size = int(rng.lognormal(4.0, 2.0)) + 50
-    if iid_labeling_model is None:
-        weight, bias = _draw_softmax_model(rng, mean=rng.normal(0.0, alpha))
-        input_mean_mean = rng.normal(0.0, beta)
-        input_mean = rng.normal(input_mean_mean, 1.0, NUM_FEATURES)
-    else:
-        weight, bias = iid_labeling_model
-        input_mean = np.zeros(NUM_FEATURES)
-    x = input_mean + INPUT_STD * rng.standard_normal((size, NUM_FEATURES))
-    return x, np.argmax(x @ weight + bias, axis=1)
+    weight = rng.normal(mean, 1.0, (_NUM_FEATURES, _NUM_CLASSES))
+    return weight, rng.normal(mean, 1.0, _NUM_CLASSES)
 
 
 def _concat_clients(
@@ -274,11 +233,11 @@ def digits(test_fraction: float = 0.2, seed: int = 0, flat: bool = True) -> Data
     table = _read_digits_table()
     values = table[:, :-1].astype(np.float32)
     labels = table[:, -1].astype(np.int64)
-    x = (torch.from_numpy(values) / 16.0 - _MEAN) / _STD
+    x = (torch.from_numpy(values) / 16.0 - _DIGITS_MEAN) / _DIGITS_STD
     x = x if flat else x.view(-1, 1, 8, 8)
     y = torch.from_numpy(labels)
     train, test = map(torch.from_numpy, stratified_split(labels, test_fraction, seed))
-    scaling = None if flat else Pixels((_MEAN,), (_STD,))
+    scaling = None if flat else Pixels((_DIGITS_MEAN,), (_DIGITS_STD,))
     return Dataset(
         "digits",
         x[train],

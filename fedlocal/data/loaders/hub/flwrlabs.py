@@ -1,23 +1,14 @@
 """FEMNIST and Shakespeare from Flower Labs, with writers and roles as natural clients.
 
-FEMNIST as Flower Datasets publishes it, with each writer as a natural client.
-
-The repository flwrlabs/femnist has one split, with the columns image, writer_id, hsf_id (not used)
-and character.
-
-    Caldas et al. LEAF: A Benchmark for Federated Settings. 2018. https://arxiv.org/abs/1812.01097
-
-LEAF's Shakespeare as Flower Datasets publishes it, with each role as a natural client.
-
-The repository flwrlabs/shakespeare has one split, with the columns character_id (a role in a play),
-x (80 characters) and y (the next one). Each window of a role starts one character after the last.
+Each repository has one split. flwrlabs/femnist has the columns image, writer_id, hsf_id (not used)
+and character. flwrlabs/shakespeare has character_id (a role in a play), x (80 characters) and y
+(the next one); each window of a role starts one character after the last.
 
     Caldas et al. LEAF: A Benchmark for Federated Settings. 2018. https://arxiv.org/abs/1812.01097
 """
 
 import string
 from collections.abc import Sequence
-from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -64,108 +55,6 @@ _WINDOWS_PER_BLOCK = 1 << 14
 _MAX_BREAK_FRACTION = 0.1
 
 
-class UnsplitTable(NamedTuple):
-    """All examples of a Flower Labs dataset, which is published without a train/test split.
-
-    Attributes:
-        source: The repository or local path, for messages.
-        table: A `pyarrow.Table` without missing values.
-    """
-
-    source: str
-    table: Any
-
-    def read_client_ids(self, column: str) -> tuple[list[str], NDArray[np.int64]]:
-        """Return the sorted client names in a column, and each row's index into them, [n]."""
-        # An array of all rows' names would take more memory than the examples.
-        encoded = self.table[column].dictionary_encode().combine_chunks()
-        distinct = np.array(encoded.dictionary.to_pylist())
-        names, name_indices = factorize_names(
-            distinct, f"{self.source}: {column}", are_published=True
-        )
-        return names, name_indices[encoded.indices.to_numpy()]
-
-
-def load_flwrlabs_table(
-    dataset_name: str,
-    columns: Sequence[str],
-    path: str | Path | None,
-    revision: str | None,
-    download: bool,
-) -> UnsplitTable:
-    """Load a Flower Labs dataset that has only one split, from the Hugging Face Hub or from disk.
-
-    Args:
-        dataset_name: The dataset's name; its repository is flwrlabs/NAME.
-        columns: The columns to return.
-        path: A local copy to read instead of the repository, or None.
-        revision: A branch, tag or commit of the repository; None for the latest version.
-        download: Whether the repository may be downloaded. False reads only the cache.
-
-    Raises:
-        OSError: The data are neither on disk nor downloadable.
-        ValueError: There are several splits, columns or values are missing, or both `path` and
-            `revision` are given.
-    """
-    require_datasets_package(dataset_name)
-    if path is None:
-        source = f"flwrlabs/{dataset_name}"
-        read = partial(_read_snapshot_splits, dataset_name, columns)
-        table = _get_only_split(source, load_hub_splits(source, None, revision, download, read))
-    elif revision is None:
-        source = str(path)
-        table = _read_local_table(dataset_name, Path(path).expanduser(), columns)
-    else:
-        raise ValueError("dataset.revision selects a version on the Hub; leave out dataset.path")
-    if missing := [column for column in columns if column not in table.column_names]:
-        raise ValueError(
-            f"{source}: there is no column {missing[0]}; a copy of flwrlabs/{dataset_name} has"
-            f" {', '.join(columns)}, and dataset=huggingface reads other columns"
-        )
-    if not len(table):
-        raise ValueError(f"{source}: there are no examples")
-    for column in columns:
-        if count := table[column].null_count:
-            raise ValueError(f"{source}: {column} has {count} missing values; copy the data again")
-    return UnsplitTable(source, table.select([*columns]))
-
-
-def _read_snapshot_splits(name: str, columns: Sequence[str], folder: Path) -> dict[str, Any]:
-    """Read the copy of flwrlabs/NAME in a Hugging Face cache `folder` as {"train": dataset}.
-
-    If the copy is a CSV file, the `columns` are read as strings.
-    """
-    return {"train": to_huggingface_dataset(_read_local_table(name, folder, columns))}
-
-
-def _read_local_table(name: str, path: Path, columns: Sequence[str]) -> Any:
-    """Read a local copy of flwrlabs/NAME, a dataset folder or a CSV file, as a `pyarrow.Table`.
-
-    In a CSV file, the `columns` are read as strings. No column is dropped.
-    """
-    from pyarrow import csv
-
-    file = path if path.is_file() else path / f"{name}.csv"
-    if not file.is_file():
-        return _get_only_split(str(path), load_folder_splits(name, path, is_flwrlabs=True))
-    with wrap_parse_errors(file, "CSV", f"give a folder with a copy of flwrlabs/{name}"):
-        return csv.read_csv(
-            require_regular_file(file),
-            parse_options=csv.ParseOptions(newlines_in_values=True),
-            convert_options=csv.ConvertOptions(column_types=dict.fromkeys(columns, "string")),
-        )
-
-
-def _get_only_split(dataset_name: str, splits: dict[str, Any]) -> Any:
-    """Return the only split as a `pyarrow.Table`; raise ValueError unless there is exactly one."""
-    if len(splits) != 1:
-        raise ValueError(
-            f"{dataset_name}: the splits are {', '.join(splits)}, but the published dataset has"
-            " only train; give an unchanged copy"
-        )
-    return next(iter(splits.values())).with_format("arrow")[:]
-
-
 def femnist(
     path: str | Path | None = None,
     download: bool = False,
@@ -197,7 +86,7 @@ def femnist(
     # Before the images are downloaded and decoded.
     check_test_fraction(test_fraction)
     resolve_mean_std(normalize, channels=1)
-    split = load_flwrlabs_table(
+    split = _load_flwrlabs_table(
         "femnist", ("image", "writer_id", "character"), path, revision, download
     )
     names, client_ids = split.read_client_ids("writer_id")
@@ -280,7 +169,9 @@ def shakespeare(
         ValueError: A copy with other columns or shuffled rows, or a setting out of range.
     """
     check_test_fraction(test_fraction)
-    split = load_flwrlabs_table("shakespeare", ("character_id", "x", "y"), path, revision, download)
+    split = _load_flwrlabs_table(
+        "shakespeare", ("character_id", "x", "y"), path, revision, download
+    )
     names, role_ids = split.read_client_ids("character_id")
     with wrap_parse_errors(Path(split.source), "LEAF's Shakespeare", "give an unchanged copy"):
         # A source of windows ends with one more token, which no input contains.
@@ -343,34 +234,23 @@ def _read_ascii_column(
 
 
 def _check_windows_are_consecutive(
-    source: str,
-    x: NDArray[np.uint8],
-    y: NDArray[np.uint8],
-    speaker_ids: IntArray,
-    speaker_order: IntArray,
+    source: str, x: NDArray[np.uint8], y: NDArray[np.uint8], role_ids: IntArray, order: IntArray
 ) -> None:
-    """Raise ValueError if the sliding windows over each speaker's text are not in text order.
+    """Raise ValueError if a role's windows `x` [n, 80] and targets `y` [n] are not in text order.
 
-    Holding out the end of a speaker's text requires each window to start one character after the
-    previous one. Up to 10% of the windows may break this rule.
-
-    Args:
-        source: Name of the data, for the error message.
-        x: The characters of each window, [n, 80].
-        y: The character that follows each window, [n].
-        speaker_ids: The speaker of each window, [n].
-        speaker_order: The stable argsort of `speaker_ids`.
+    Holding out the end of a role's text requires each window to start one character after the
+    previous one. Up to 10% of the windows may break this rule. `order` is the stable argsort of
+    `role_ids`.
     """
-    is_same_role = speaker_ids[speaker_order[:-1]] == speaker_ids[speaker_order[1:]]
-    before = speaker_order[:-1][is_same_role]
-    after = speaker_order[1:][is_same_role]
+    is_same_role = role_ids[order[:-1]] == role_ids[order[1:]]
+    before = order[:-1][is_same_role]
+    after = order[1:][is_same_role]
     breaks = 0
     for first in range(0, len(before), _WINDOWS_PER_BLOCK):
         previous_rows = before[first : first + _WINDOWS_PER_BLOCK]
         next_rows = after[first : first + _WINDOWS_PER_BLOCK]
-        breaks += int(
-            (np.column_stack([x[previous_rows, 1:], y[previous_rows]]) != x[next_rows]).any(1).sum()
-        )
+        expected = np.column_stack([x[previous_rows, 1:], y[previous_rows]])
+        breaks += int((expected != x[next_rows]).any(1).sum())
     if breaks > _MAX_BREAK_FRACTION * len(before):
         raise ValueError(
             f"{source}: {breaks} of {len(x)} windows do not continue the previous window of their"
@@ -380,19 +260,19 @@ def _check_windows_are_consecutive(
 
 
 def _split_train_test(
-    speaker_ids: IntArray, speaker_order: IntArray, test_fraction: float
+    role_ids: IntArray, order: IntArray, test_fraction: float
 ) -> tuple[IntArray, IntArray]:
-    """Return training and test window indices, holding out the end of each speaker's text.
+    """Return training and test window indices, holding out the end of each role's text.
 
-    Held-out windows that overlap a training window are dropped. `speaker_ids` gives the speaker of
-    each window, and `speaker_order` is the stable argsort of `speaker_ids`.
+    Held-out windows that overlap a training window are dropped. `order` is the stable argsort of
+    `role_ids`.
     """
-    sizes = np.bincount(speaker_ids)
+    sizes = np.bincount(role_ids)
     cuts = np.maximum(sizes - np.ceil(test_fraction * sizes).astype(np.int64), 1)
     cuts = np.repeat(np.where(cuts + _WINDOW_LENGTH < sizes, cuts, sizes), sizes)
-    positions = np.arange(len(speaker_order)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
+    positions = np.arange(len(order)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
     # The window i and its target are the characters i..i + 80.
-    return speaker_order[positions < cuts], speaker_order[positions >= cuts + _WINDOW_LENGTH]
+    return order[positions < cuts], order[positions >= cuts + _WINDOW_LENGTH]
 
 
 def _tokenize_in_place(*texts: NDArray[np.uint8]) -> str:
@@ -411,3 +291,93 @@ def _tokenize_in_place(*texts: NDArray[np.uint8]) -> str:
     for block in blocks:
         block[:] = tokens.take(block)
     return alphabet
+
+
+class UnsplitTable(NamedTuple):
+    """All examples of a Flower Labs dataset, which is published without a train/test split.
+
+    Attributes:
+        source: The repository or local path, for messages.
+        table: A `pyarrow.Table` without missing values.
+    """
+
+    source: str
+    table: Any
+
+    def read_client_ids(self, column: str) -> tuple[list[str], NDArray[np.int64]]:
+        """Return the sorted client names in a column, and each row's index into them, [n]."""
+        # An array of all rows' names would take more memory than the examples.
+        encoded = self.table[column].dictionary_encode().combine_chunks()
+        distinct = np.array(encoded.dictionary.to_pylist())
+        names, name_indices = factorize_names(
+            distinct, f"{self.source}: {column}", are_published=True
+        )
+        return names, name_indices[encoded.indices.to_numpy()]
+
+
+def _load_flwrlabs_table(
+    dataset_name: str,
+    columns: Sequence[str],
+    path: str | Path | None,
+    revision: str | None,
+    download: bool,
+) -> UnsplitTable:
+    """Load the `columns` of flwrlabs/NAME from the Hub or its cache, or from a copy at `path`.
+
+    Raises:
+        OSError: The data are neither on disk nor downloadable.
+        ValueError: There are several splits, columns or values are missing, or both `path` and
+            `revision` are given.
+    """
+    require_datasets_package(dataset_name)
+
+    def read(folder: Path) -> dict[str, Any]:
+        return {"train": to_huggingface_dataset(_read_local_table(dataset_name, folder, columns))}
+
+    if path is None:
+        source = f"flwrlabs/{dataset_name}"
+        table = _get_only_split(source, load_hub_splits(source, None, revision, download, read))
+    elif revision is None:
+        source = str(path)
+        table = _read_local_table(dataset_name, Path(path).expanduser(), columns)
+    else:
+        raise ValueError("dataset.revision selects a version on the Hub; leave out dataset.path")
+    if missing := [column for column in columns if column not in table.column_names]:
+        raise ValueError(
+            f"{source}: there is no column {missing[0]}; a copy of flwrlabs/{dataset_name} has"
+            f" {', '.join(columns)}, and dataset=huggingface reads other columns"
+        )
+    if not len(table):
+        raise ValueError(f"{source}: there are no examples")
+    for column in columns:
+        if count := table[column].null_count:
+            raise ValueError(f"{source}: {column} has {count} missing values; copy the data again")
+    return UnsplitTable(source, table.select([*columns]))
+
+
+def _read_local_table(name: str, path: Path, columns: Sequence[str]) -> Any:
+    """Read a local copy of flwrlabs/NAME, a dataset folder or a CSV file, as a `pyarrow.Table`.
+
+    In a CSV file, the `columns` are read as strings. No column is dropped.
+    """
+    from pyarrow import csv
+
+    file = path if path.is_file() else path / f"{name}.csv"
+    if not file.is_file():
+        return _get_only_split(str(path), load_folder_splits(name, path, is_flwrlabs=True))
+    with wrap_parse_errors(file, "CSV", f"give a folder with a copy of flwrlabs/{name}"):
+        return csv.read_csv(
+            require_regular_file(file),
+            parse_options=csv.ParseOptions(newlines_in_values=True),
+            convert_options=csv.ConvertOptions(column_types=dict.fromkeys(columns, "string")),
+        )
+
+
+def _get_only_split(dataset_name: str, splits: dict[str, Any]) -> Any:
+    """Return the only split as a `pyarrow.Table`; raise ValueError unless there is exactly one."""
+    if len(splits) != 1:
+        raise ValueError(
+            f"{dataset_name}: the splits are {', '.join(splits)}, but the published dataset has"
+            " only train; give an unchanged copy"
+        )
+    return next(iter(splits.values())).with_format("arrow")[:]

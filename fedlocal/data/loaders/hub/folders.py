@@ -1,8 +1,7 @@
 """Load the splits of a local Hugging Face dataset: from `save_to_disk`, Parquet, JSON or CSV."""
 
 import json
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from itertools import accumulate, chain
 from pathlib import Path
@@ -44,7 +43,7 @@ _FORMAT_ADVICE = (
     "give Parquet, JSON Lines or CSV files, or write it with .save_to_disk(...) of datasets"
 )
 
-CSV_SUFFIXES = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
+_CSV_SUFFIXES = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
 _ValuesByColumn = dict[str, list[Any]]
 
 
@@ -115,8 +114,8 @@ def load_folder_splits(
             log.warning(
                 "%s: not used, as they have another format: %s", path, format_name_list(others)
             )
-        read = partial(read_tables, client_column=client, encoding=encoding)
-        splits = _read_json_or_csv_splits(path, assign_files_to_splits(path, files, subset), read)
+        parts = assign_files_to_splits(path, files, subset)
+        splits = _read_json_or_csv_splits(path, parts, client, encoding)
         check_example_count(path, subset, sum(map(len, splits.values())))
         return splits
     with wrap_parse_errors(path, "a dataset", _FORMAT_ADVICE):
@@ -145,7 +144,7 @@ def list_json_and_csv_files(folder: Path) -> list[list[Path]]:
     ]
     formats = (
         [file for file in files if file.name.lower().endswith(endings) and file.is_file()]
-        for endings in (JSON_SUFFIXES, CSV_SUFFIXES)
+        for endings in (JSON_SUFFIXES, _CSV_SUFFIXES)
     )
     return [some for some in formats if some]
 
@@ -181,22 +180,19 @@ def _read_parquet_shards(folder: Path, files: Sequence[Path], match_classes_by_n
 
 
 def _read_json_or_csv_splits(
-    folder: Path, splits: Mapping[str, list[Path]], read: Callable[[list[Path]], list[Any]]
+    folder: Path, splits: Mapping[str, list[Path]], client: str | None, encoding: str | None
 ) -> dict[str, Any]:
     """Read the JSON or CSV files of each split, and return a `datasets.Dataset` per split name.
 
-    Args:
-        folder: The dataset's folder, for messages.
-        splits: The files of each split. Names that start with "./" hold files of no recognized
-            split, which are skipped with a warning if they cannot be read.
-        read: Returns a `pyarrow.Table` for each file.
+    Names that start with "./" hold files of no recognized split, which are skipped with a warning
+    if they cannot be read.
     """
     from pyarrow import concat_tables
 
     def read_splits(names: Sequence[str]) -> dict[str, Any]:
         files = [file for name in names for file in splits[name]]
         with wrap_parse_errors(folder, "a dataset", _FORMAT_ADVICE):
-            tables = dict(zip(files, read(files), strict=True))
+            tables = dict(zip(files, _read_tables(files, client, encoding), strict=True))
             parts = {name: [tables[file] for file in splits[name]] for name in names}
             return {
                 name: to_huggingface_dataset(concat_tables(split_tables, promote_options="default"))
@@ -221,27 +217,20 @@ def to_huggingface_dataset(table: Any) -> Any:
     return Dataset(InMemoryTable(table))
 
 
-def read_tables(
+def _read_tables(
     files: Sequence[Path], client_column: str | None, encoding: str | None
 ) -> list[Any]:
     """Read each JSON or CSV file as a `pyarrow.Table`, inferring column types across all files.
-
-    Args:
-        files: JSON files or CSV files.
-        client_column: Column that names clients, in which 007 and 7 are different names.
-        encoding: The codec of CSV files; see `decode_text`.
 
     Raises:
         ValueError: A file cannot be read, or has no rows.
     """
     import pyarrow as pa
 
-    is_json = files[0].name.lower().endswith(JSON_SUFFIXES)
-    parts = (
-        [*map(_read_json_columns, files)]
-        if is_json
-        else _read_csv_columns(files, client_column, encoding)
-    )
+    if files[0].name.lower().endswith(JSON_SUFFIXES):
+        parts = [*map(_read_json_columns, files)]
+    else:
+        parts = _read_csv_columns(files, client_column, encoding)
     sizes = [len(next(iter(part.values()), ())) for part in parts]
     if 0 in sizes:
         raise FileRefused(f"{files[sizes.index(0)]} has no rows")
@@ -250,9 +239,16 @@ def read_tables(
         values_by_file = (
             part.get(name, [None] * size) for part, size in zip(parts, sizes, strict=True)
         )
-        columns[name] = _to_arrow_array(
-            [value for values in values_by_file for value in values], name, files[0].parent
-        )
+        cells = [value for values in values_by_file for value in values]
+        try:
+            columns[name] = pa.array(cells, from_pandas=True)
+        except pa.ArrowException, OverflowError:
+            folder = files[0].parent
+            log.warning(
+                "%s: the column %s mixes types of values, and is read as text", folder, name
+            )
+            texts = [v if v is None or isinstance(v, str) else json.dumps(v) for v in cells]
+            columns[name] = pa.array(texts)
     table = pa.table(columns)
     starts = accumulate(sizes, initial=0)
     return [
@@ -305,16 +301,3 @@ def _read_csv_columns(
         sheets = read_sheets(texts)
     frames = (sheet.frame.astype(object).where(sheet.frame.notna(), None) for sheet in sheets)
     return [frame.to_dict("list") for frame in frames]
-
-
-def _to_arrow_array(values: list[Any], column_name: str, folder: Path) -> Any:
-    """Convert a column to an Arrow array; mixed types become text, with a warning."""
-    import pyarrow as pa
-
-    try:
-        return pa.array(values, from_pandas=True)
-    except pa.ArrowException, OverflowError:
-        log.warning(
-            "%s: the column %s mixes types of values, and is read as text", folder, column_name
-        )
-        return pa.array([v if v is None or isinstance(v, str) else json.dumps(v) for v in values])

@@ -128,13 +128,15 @@ def huggingface(
     path, splits = _load_splits(path, repo, subset, revision, download, read)
     split_settings = zip(SPLIT_NAMES, (train_split, test_split, validation_split), strict=True)
     requested_splits = {use: str(name) for use, name in split_settings if name is not None}
-    train_name = next(
-        name
-        for name in (train_split, *find_candidate_splits(splits, "train"), *splits)
-        if name in splits
-    )
+    train_names = (train_split, *find_candidate_splits(splits, "train"), *splits)
+    train_name = next(name for name in train_names if name in splits)
     keep = [keep] if isinstance(keep, str) else keep
-    table = _drop_columns(path, splits[train_name], [*drop, client], [*keep, target])
+    table = splits[train_name]
+    for column in (*drop, client, *keep, target):
+        if column is not None and column not in table.column_names:
+            hint = did_you_mean(column, table.column_names)
+            raise ValueError(f"{path}: there is no column {column}{hint}")
+    table = table.remove_columns([column for column in (*drop, client) if column is not None])
     other_splits = [
         part for name, part in splits.items() if name != train_name and not name.startswith("./")
     ]
@@ -159,9 +161,8 @@ def huggingface(
     else:
         # Each client has its own test examples.
         strata = y.numpy() if num_classes else np.zeros(len(y), np.int64)
-        rows = [
-            *stratified_split(strata if client_ids is None else client_ids, test_fraction, seed)
-        ]
+        strata = strata if client_ids is None else client_ids
+        rows = [*stratified_split(strata, test_fraction, seed)]
     indices = [*map(torch.from_numpy, rows)]
     if columns.kind == "text":
         contents = read_column_array(all_examples, columns.inputs[0], str(path))
@@ -213,24 +214,11 @@ def _load_splits(
     download: bool,
     read: Callable[[Path], dict[str, Any]],
 ) -> tuple[Path, dict[str, Any]]:
-    """Load all splits of a Hugging Face dataset from either a local folder or the Hub.
-
-    Args:
-        path: The local folder; None if `repo` is given.
-        repo: ORG/NAME on the Hub; None if `path` is given.
-        subset: A configuration of `repo`; None for the default one.
-        revision: A branch, tag or commit of `repo`; None for the latest version.
-        download: Whether `repo` may be downloaded. False reads only the cache.
-        read: Reads the splits of a folder.
-
-    Returns:
-        The folder or the repository's name, for messages, and the splits by name.
-    """
+    """Return the folder or the repository's name, and its splits; `read` reads a folder."""
     require_datasets_package("huggingface")
     if path is None and repo is not None:
-        return Path(repo), load_hub_splits(
-            repo, subset, revision, download, read, match_classes_by_name=True
-        )
+        splits = load_hub_splits(repo, subset, revision, download, read, match_classes_by_name=True)
+        return Path(repo), splits
     if path is None or repo is not None:
         raise ValueError(
             "dataset=huggingface needs either dataset.path=FOLDER or dataset.repo=ORG/NAME"
@@ -246,32 +234,12 @@ def _load_splits(
     return folder, read((find_revision_folder(folder) if is_in_cache else None) or folder)
 
 
-def _drop_columns(
-    path: Path, split: Any, columns_to_drop: Sequence[Any], required_columns: Sequence[Any]
-) -> Any:
-    """Return a Hugging Face split without `columns_to_drop`; None entries are ignored.
-
-    Raises:
-        ValueError: A column in `columns_to_drop` or `required_columns` does not exist. The message
-            starts with `path`.
-    """
-    for column in (*columns_to_drop, *required_columns):
-        if column is not None and column not in split.column_names:
-            hint = did_you_mean(column, split.column_names)
-            raise ValueError(f"{path}: there is no column {column}{hint}")
-    return split.remove_columns([column for column in columns_to_drop if column is not None])
-
-
 def _select_splits(
     path: Path, splits: Mapping[str, Any], columns: ColumnSelection, requested: Mapping[str, str]
 ) -> list[Any]:
     """Return the training split, then any test and validation splits, and log the choice.
 
-    Args:
-        path: The dataset's folder or repository, for messages.
-        splits: All splits of the Hugging Face dataset, by name.
-        columns: The input and target columns. Splits without target values are passed over.
-        requested: The split names that the user has set, by "train", "test" or "validation".
+    Splits without target values are passed over. `requested` is as in `choose_splits`.
     """
     labeled = [name for name, part in splits.items() if _has_targets(part, columns.target)]
     names = choose_splits(path, splits, labeled, requested)
@@ -299,40 +267,31 @@ def _has_targets(split: Any, target: str) -> bool:
 
 
 def _concat_splits(path: Path, splits: Sequence[Any], columns: set[Any]) -> Any:
-    """Stack the rows of several Hugging Face splits into one dataset with only the `columns`.
-
-    Column types and class indices are made consistent first. `path` names the dataset in messages.
-    """
+    """Stack the `columns` of several splits, after unifying their types and class indices."""
     from datasets import concatenate_datasets
 
     with wrap_parse_errors(path, "splits with the same columns"):
         selected = [part.select_columns([*columns]) for part in splits]
         source = f"{path}: the splits"
-        return concatenate_datasets(
-            unify_column_types(unify_class_indices(selected, source), source)
-        )
+        unified = unify_column_types(unify_class_indices(selected, source), source)
+        return concatenate_datasets(unified)
 
 
 def _read_targets(dataset: Any, target_column: str, dataset_name: str) -> tuple[Tensor, list[str]]:
     """Read the target column, and return the targets and the class names ([] for regression)."""
     values = read_column_array(dataset, target_column, dataset_name)
+    location = f"{dataset_name}: {target_column}"
     if values.dtype.kind == "f":
         if (values == np.round(values)).all():
-            log.warning(
-                "%s: %s is %s and is treated as a regression target",
-                dataset_name,
-                target_column,
-                values.dtype,
-            )
-        return as_targets(values.reshape(len(values), -1), f"{dataset_name}: {target_column}"), []
+            log.warning("%s is %s and is treated as a regression target", location, values.dtype)
+        return as_targets(values.reshape(len(values), -1), location), []
     if values.dtype.kind == "U":
-        location = f"{dataset_name}: {target_column}"
         classes, values = factorize_names(values, location)
         check_labels_are_alike(classes, location)
         return torch.from_numpy(values), classes
     if merged := _merge_label_spellings(dataset, target_column, values, dataset_name):
         return torch.from_numpy(merged[1]), merged[0]
-    y = as_targets(values, f"{dataset_name}: {target_column}")
+    y = as_targets(values, location)
     names = getattr(dataset.features[target_column], "names", [])
     return y, names or [*map(str, range(count_classes(values, dataset_name)))]
 
@@ -369,6 +328,5 @@ def _merge_label_spellings(
     index_by_name = {each: index for index, each in enumerate(dict.fromkeys(names.values()))}
     if len(index_by_name) == len(labels) or values.min() < 0:
         return None
-    return [*index_by_name], np.array([index_by_name[names[label]] for label in labels], np.int64)[
-        values
-    ]
+    new_index = np.array([index_by_name[names[label]] for label in labels], np.int64)
+    return [*index_by_name], new_index[values]

@@ -3,8 +3,8 @@
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -51,7 +51,14 @@ def load_hub_splits(
         OSError: The data are not cached, and they may not or cannot be downloaded.
         ValueError: No such repository, subset or revision, or files that cannot be read.
     """
-    _check_repo_name(repo)
+    # `load_dataset` would read such a path instead of the repository.
+    if Path(repo).expanduser().exists():
+        raise ValueError(
+            f"{repo} is a local path, which hides the repository of that name; set"
+            f" dataset.path={repo} to read it, or run the command in another folder"
+        )
+    if not _REPO_NAME_PATTERN.fullmatch(repo):
+        raise ValueError(f"dataset.repo must be ORG/NAME, such as ylecun/mnist, got {repo!r}")
     try:
         splits, commit = _load_splits_and_commit(repo, subset, revision, download)
     except OSError, ValueError:
@@ -142,13 +149,23 @@ def _load_splits_and_commit(
     repo: str, subset: str | None, revision: str | None, download: bool
 ) -> tuple[dict[str, Any], str | None]:
     """Return the splits that `load_dataset` gives, and their commit if it is known."""
-    from datasets import load_dataset
+    from datasets import config, load_dataset
 
+    # Suppress the libraries' retry and cache messages.
+    levels = {one: one.level for one in map(logging.getLogger, ("datasets", "huggingface_hub"))}
+    for logger in levels:
+        logger.setLevel(logging.ERROR)
+    # `datasets` reads the variable HF_HUB_OFFLINE only on import.
+    was_offline = config.HF_HUB_OFFLINE
+    config.HF_HUB_OFFLINE = was_offline or not download
     try:
-        with _silence_hub_logs(), _offline_mode_scope(not download):
-            loaded: Any = load_dataset(repo, name=subset, revision=revision)
+        loaded: Any = load_dataset(repo, name=subset, revision=revision)
     except Exception as error:
         raise _translate_load_error(error, repo, download) from error
+    finally:
+        config.HF_HUB_OFFLINE = was_offline
+        for logger, level in levels.items():
+            logger.setLevel(level)
     splits = {str(name): part for name, part in loaded.items()}
     first = next(iter(splits.values()))
     # The cache has a folder for each commit.
@@ -157,17 +174,6 @@ def _load_splits_and_commit(
         _check_revision(repo, revision, commit, download)
     log.warning("%s: subset %s, commit %s", repo, first.config_name, commit or "unknown")
     return splits, commit
-
-
-def _check_repo_name(repo: str) -> None:
-    """Raise ValueError unless `repo` is ORG/NAME and no local path shadows it in `load_dataset`."""
-    if Path(repo).expanduser().exists():
-        raise ValueError(
-            f"{repo} is a local path, which hides the repository of that name; set"
-            f" dataset.path={repo} to read it, or run the command in another folder"
-        )
-    if not _REPO_NAME_PATTERN.fullmatch(repo):
-        raise ValueError(f"dataset.repo must be ORG/NAME, such as ylecun/mnist, got {repo!r}")
 
 
 def _check_revision(repo: str, revision: str, commit: str, download: bool) -> None:
@@ -191,10 +197,7 @@ def _check_revision(repo: str, revision: str, commit: str, download: bool) -> No
 
 
 def _translate_load_error(error: Exception, repo: str, download: bool) -> Exception:
-    """Translate an error of `datasets.load_dataset` into an exception that suggests a remedy.
-
-    The exception is returned, not raised. `download` tells whether downloading `repo` was allowed.
-    """
+    """Return an exception that suggests a remedy for an error of `datasets.load_dataset`."""
     from datasets.exceptions import DatasetNotFoundError
 
     reason = " ".join(str(error).split())[:300] or type(error).__name__
@@ -221,32 +224,3 @@ def _translate_load_error(error: Exception, repo: str, download: bool) -> Except
     if not download:
         fixes.append("add dataset.download=true")
     return ValueError(f"cannot load {repo} ({reason}); {', or '.join(fixes) or _LOCAL_COPY_ADVICE}")
-
-
-@contextmanager
-def _offline_mode_scope(is_offline: bool) -> Iterator[None]:
-    """Put `datasets` in offline mode within the block, if `is_offline` is set.
-
-    This changes its config, since the package reads HF_HUB_OFFLINE only on import.
-    """
-    from datasets import config
-
-    was_offline = config.HF_HUB_OFFLINE
-    config.HF_HUB_OFFLINE = was_offline or is_offline
-    try:
-        yield
-    finally:
-        config.HF_HUB_OFFLINE = was_offline
-
-
-@contextmanager
-def _silence_hub_logs() -> Iterator[None]:
-    """Suppress the retry and cache messages of `datasets` and `huggingface_hub` in the block."""
-    levels = {one: one.level for one in map(logging.getLogger, ("datasets", "huggingface_hub"))}
-    for logger in levels:
-        logger.setLevel(logging.ERROR)
-    try:
-        yield
-    finally:
-        for logger, level in levels.items():
-            logger.setLevel(level)

@@ -2,6 +2,7 @@
 
 Files belong to splits by the rules of `datasets.load_dataset`, which are written out here: a run
 then has the same splits with every version of that package, and nothing is fetched or executed.
+`path` is the dataset's folder, and `relative_paths` are its data files, relative to that folder.
 """
 
 import re
@@ -25,12 +26,8 @@ def assign_files_to_splits(
 ) -> dict[str, list[Path]]:
     """Group the data files of a local Hugging Face dataset by split name.
 
-    The splits come from the dataset card (README.md), or else from file and folder names.
-
-    Args:
-        path: The dataset's folder.
-        files: The data files below that folder.
-        subset: A configuration that the card declares; None for the default one.
+    The splits come from the dataset card (README.md), or else from file and folder names. `subset`
+    is a configuration that the card declares; None for the default one.
 
     Raises:
         ValueError: A split in several folders, a file in two splits, several configurations, or no
@@ -45,21 +42,14 @@ def assign_files_to_splits(
         )
     splits = splits or _infer_splits(path, names)
     for split_files in splits.values():
-        _check_shards(path, split_files)
+        # A name such as train-00000-of-00004 announces the number of shards.
+        matches = (
+            re.fullmatch(r"(.*)-\d{5}-of-(\d{5})\D.*", one.as_posix()) for one in split_files
+        )
+        for (stem, total), count in Counter(each.groups() for each in matches if each).items():
+            if count < int(total):
+                refuse_partial_data(path, f"has only {count} of the {int(total)} shards of {stem}")
     return {split: [path / name for name in split_files] for split, split_files in splits.items()}
-
-
-def _check_shards(path: Path, relative_paths: Sequence[Path]) -> None:
-    """Refuse files named like `train-00000-of-00004` that are fewer than their names announce.
-
-    `relative_paths` are the files of one split, relative to the dataset's folder `path`.
-    """
-    matches = (
-        re.fullmatch(r"(.*)-\d{5}-of-(\d{5})\D.*", name.as_posix()) for name in relative_paths
-    )
-    for (stem, total), count in Counter(each.groups() for each in matches if each).items():
-        if count < int(total):
-            refuse_partial_data(path, f"has only {count} of the {int(total)} shards of {stem}")
 
 
 def check_example_count(path: Path, subset: str | None, count: int) -> None:
@@ -94,14 +84,19 @@ def _read_card(path: Path) -> dict[str, Any]:
 def _infer_splits(path: Path, relative_paths: Sequence[Path]) -> dict[str, list[Path]]:
     """Group data files into splits by words such as "train" or "test" in their paths.
 
-    Args:
-        path: The dataset's folder.
-        relative_paths: The data files, relative to that folder.
-
     Raises:
         ValueError: A split is spread over several folders, or a file matches two splits.
     """
-    splits = _group_shards_by_split(relative_paths) or _group_by_split_word(path, relative_paths)
+    # Shards such as SPLIT-00000-of-00002.parquet count only in data/, unless all files are shards
+    # in one folder. That is the layout of a single Hub configuration, whose card is one level up.
+    shards = {
+        name: found[1]
+        for name in relative_paths
+        if (found := _SHARD_NAME_PATTERN.fullmatch(name.name))
+    }
+    if len(shards) != len(relative_paths) or len({name.parent for name in relative_paths}) != 1:
+        shards = {name: split for name, split in shards.items() if name.parent == Path("data")}
+    splits = _group_by_split(shards) or _group_by_split_word(path, relative_paths)
     used = {name for split_files in splits.values() for name in split_files}
     # Remaining files form splits that are chosen automatically only if no other split exists.
     splits |= _group_by_split(
@@ -143,10 +138,7 @@ def _read_dataset_card_splits(
 ) -> dict[str, list[Path]]:
     """Return the files of each split that the dataset card (README.md) declares; {} if none.
 
-    Args:
-        path: The dataset's folder.
-        relative_paths: The data files that exist, relative to that folder. Only these are returned.
-        subset: The card's configuration to read; None takes the default or the only one with files.
+    A `subset` of None takes the card's default configuration, or the only one with files.
 
     Raises:
         ValueError: The card is malformed, or several configurations could be meant.
@@ -190,13 +182,9 @@ def _read_dataset_card_splits(
 def _match_card_config_files(
     path: Path, config: Mapping[str, Any], relative_paths: Sequence[Path]
 ) -> dict[str, list[Path]]:
-    """Return the files of each split that one configuration of a dataset card declares.
+    """Return the files of each split that an entry of `configs` in a dataset card declares.
 
-    Args:
-        path: The dataset's folder.
-        config: An entry of `configs` in the YAML header of README.md. Its `data_files` are glob
-            patterns of the split "train", or named splits with patterns.
-        relative_paths: The data files to match, relative to the folder.
+    Its `data_files` are glob patterns of the split "train", or named splits with patterns.
     """
     data_files = config.get("data_files", [])
     splits = defaultdict[str, list[Path]](list)
@@ -214,30 +202,11 @@ def _match_card_config_files(
     return splits
 
 
-def _group_shards_by_split(relative_paths: Sequence[Path]) -> dict[str, list[Path]]:
-    """Group files that are named like `data/SPLIT-00000-of-00002.parquet` by their SPLIT.
-
-    Files outside `data/` are left out, unless all files are such shards in one folder. That is the
-    layout of a single Hub configuration, whose dataset card is one level up.
-    """
-    shards = {
-        name: found[1]
-        for name in relative_paths
-        if (found := _SHARD_NAME_PATTERN.fullmatch(name.name))
-    }
-    if len(shards) == len(relative_paths) and len({name.parent for name in relative_paths}) == 1:
-        return _group_by_split(shards)
-    return _group_by_split(
-        {name: split for name, split in shards.items() if name.parent == Path("data")}
-    )
-
-
 def _group_by_split_word(path: Path, relative_paths: Sequence[Path]) -> dict[str, list[Path]]:
     """Group files into "train", "test" and "validation" by words such as "dev" in their paths.
 
-    `relative_paths` are relative to the dataset's folder `path`. Folder names decide, unless the
-    file names distinguish more splits. Files without such a word are left out; if none has one, all
-    are "train".
+    Folder names decide, unless the file names distinguish more splits. Files without such a word
+    are left out; if none has one, all are "train".
 
     Raises:
         ValueError: A name matches two splits.

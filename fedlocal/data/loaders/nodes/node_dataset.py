@@ -1,4 +1,7 @@
-"""The dataset of one machine of a deployment, and the checks that a node's data fit a run."""
+"""The dataset of one machine of a deployment, its schema, and the checks that it fits a run.
+
+A deployment compares schemas to check that all sites encode their data in the same way.
+"""
 
 import re
 from collections.abc import Sequence
@@ -127,15 +130,7 @@ def pad_with_placeholders(
     """Embed a site's training examples in tensors that have a row for every site's examples.
 
     The rows of other sites are zeros. For streamed or structured examples, they repeat the nearest
-    local example instead.
-
-    Args:
-        local_data: This site's dataset.
-        local_rows: The consecutive positions of this site's examples in the result.
-        total_rows: The total number of rows.
-
-    Returns:
-        The inputs and the targets, each with `total_rows` rows.
+    local example instead. `local_rows` are the consecutive positions of this site's examples.
     """
     x = local_data.x_train
     y = local_data.y_train
@@ -217,10 +212,7 @@ def check_input_shape_and_task(
 
 
 def infer_schema(data: Dataset) -> Schema:
-    """Return a dataset's schema: its class indices, hashed column names and image normalization.
-
-    A deployment compares schemas to check that all sites encode their data in the same way.
-    """
+    """Return a dataset's schema: its class indices, hashed column names and image normalization."""
     return get_schema(data) or Schema(
         classes=index_class_names(_list_recorded_class_names(data)),
         input_columns=digest_column_names(list_input_column_names(data)),
@@ -235,8 +227,6 @@ def build_custom_data_schema(
     num_classes: int | None,
 ) -> Schema:
     """Describe the classes and columns of the data from a site's custom loading function.
-
-    A deployment compares these schemas to check that all sites encode their data in the same way.
 
     Args:
         data: The function's result as a `Dataset`.
@@ -272,13 +262,7 @@ def find_class_numberings(
 ) -> list[ClassNumbering]:
     """Return the class numberings (class name to index) in the result of a site's data function.
 
-    Args:
-        loader_result: The function's return value.
-        data: That value as a `Dataset`.
-        num_classes: The run's number of classes, if it is known.
-
-    Raises:
-        ValueError: Two numberings conflict.
+    `data` is that result as a `Dataset`. Two numberings that conflict raise ValueError.
     """
     if names := _list_recorded_class_names(data):
         return [ClassNumbering(_SPLIT_DISPLAY_NAMES[0], index_class_names(names), is_strict=True)]
@@ -288,25 +272,15 @@ def find_class_numberings(
         _SPLIT_DISPLAY_NAMES, sets, (data.y_train, data.y_test), strict=False
     ):
         declared = list_class_numberings({name: dataset})
-        is_used = _is_consistent_with_labels(declared, y, num_classes)
+        # A numbering that is not strict counts only if it fits the labels and `num_classes`.
+        numbers = {number for one in declared for number in one.numbers.values()}
+        labels = [] if y is None or y.dim() > 1 or y.is_floating_point() else y.unique().tolist()
+        # A model with one logit has two classes.
+        is_too_long = num_classes is not None and max(numbers, default=0) >= max(num_classes, 2)
+        is_used = not is_too_long and all(label in numbers or label < 0 for label in labels)
         numberings += [one for one in declared if one.is_strict or is_used]
     check_class_numberings(numberings, SHARED_CLASSES_ADVICE)
     return numberings
-
-
-def _is_consistent_with_labels(
-    numberings: Sequence[ClassNumbering], y: Tensor | None, num_classes: int | None
-) -> bool:
-    """Return whether a dataset's declared mappings from class name to index fit its labels `y`.
-
-    Every non-negative class label must occur in some mapping, and no mapping may have an index
-    beyond the run's `num_classes`.
-    """
-    numbers = {number for one in numberings for number in one.numbers.values()}
-    labels = [] if y is None or y.dim() > 1 or y.is_floating_point() else y.unique().tolist()
-    # A model with one logit has two classes.
-    is_too_long = num_classes is not None and max(numbers, default=0) >= max(num_classes, 2)
-    return not is_too_long and all(label in numbers or label < 0 for label in labels)
 
 
 def find_column_names(loader_result: Any, data: Dataset) -> tuple[list[str], list[str]]:
@@ -331,24 +305,16 @@ def find_column_names(loader_result: Any, data: Dataset) -> tuple[list[str], lis
 def _list_column_names_per_table(returned_value: Any, data: Dataset) -> list[list[str]]:
     """Return the column names of each table in one value that a site's data function returned.
 
-    Args:
-        returned_value: A DataFrame or array, which gives one list; a dataset or an (x, y) pair,
-            which gives two (inputs, targets); or an object with `x_train` to `y_test`, which gives
-            four. A list is empty if the columns have no names or their order does not matter.
-        data: The function's whole result as a `Dataset`.
+    A DataFrame or array gives one list; a dataset or an (x, y) pair gives two (inputs, targets); an
+    object with `x_train` to `y_test` gives four. A list is empty if the columns have no names or
+    their order does not matter.
     """
     if is_hf_dataset(returned_value):
-        is_by_name = (
-            isinstance(data.x_train, CollatedInputs) or returned_value.format["type"] == "custom"
-        )
-        return [
-            []
-            if is_by_name
-            else _to_comparable_column_names(
-                infer_column_selection(returned_value, data.name).inputs
-            ),
-            [],
-        ]
+        if isinstance(data.x_train, CollatedInputs) or returned_value.format["type"] == "custom":
+            # The columns are read by name.
+            return [[], []]
+        inputs = infer_column_selection(returned_value, data.name).inputs
+        return [_to_comparable_column_names(inputs), []]
     if is_dataset_or_loader(returned_value):
         return [[], []]
     arrays = [returned_value]

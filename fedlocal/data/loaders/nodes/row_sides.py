@@ -80,12 +80,16 @@ def compute_row_fingerprints(data: Dataset) -> NDArray[Any]:
     count = len(data.x_train)
     keys["in_test"][count:] = True
     keys["target"] = [key for _, y in sets for key in _digest_rows(y)]
-    if files := list_example_files(data):
+    if files := _list_example_files(data):
         keys["file"] = [_hash_to_int(ascii(file)) for file in files]
         keys["inputs"] = [*map(_digest_file, files)]
     else:
+        # Tensors that were loaded with random transforms depend on the order of reading.
+        originals = data.sets if isinstance(data, FunctionDataset) else ()
+        rereads = bool(originals) and (data.origin.is_random or data.origin.is_redrawn)
         parts = (
-            _hash_each_input(x, _find_dataset_to_reread(data, at)) for at, (x, _) in enumerate(sets)
+            _hash_each_input(x, originals[at] if rereads else None)
+            for at, (x, _) in enumerate(sets)
         )
         keys["inputs"] = [key for part in parts for key in part]
     if data.ties is not None and data.ties.names is not None:
@@ -95,7 +99,7 @@ def compute_row_fingerprints(data: Dataset) -> NDArray[Any]:
     return keys
 
 
-def list_example_files(data: Dataset) -> Sequence[str]:
+def _list_example_files(data: Dataset) -> Sequence[str]:
     """Return the file path of each of a site's training examples, then of each test example.
 
     The result is empty unless every example is stored in a file of its own, as in an image folder.
@@ -106,22 +110,6 @@ def list_example_files(data: Dataset) -> Sequence[str]:
         return ()
     files = [find_example_file(one, row) or "" for one in data.sets for row in range(len(one))]
     return files if len({*files}) == len(files) and all(map(isfile, files)) else ()
-
-
-def _find_dataset_to_reread(data: Dataset, split_index: int) -> Any:
-    """Return the user's original dataset if random transforms were applied in loading `data`.
-
-    The loaded tensors then depend on the order of reading, so examples must be reread from the
-    original to get stable hashes. The result is None without randomness or without an original.
-
-    Args:
-        data: A site's loaded data.
-        split_index: 0 for the training set, or 1 for the test set.
-    """
-    if isinstance(data, FunctionDataset) and data.sets:
-        if data.origin.is_random or data.origin.is_redrawn:
-            return data.sets[split_index]
-    return None
 
 
 def _hash_each_input(x: Tensor, dataset_to_reread: Any) -> Iterable[int]:
@@ -156,9 +144,8 @@ class _InputDigestRequest(BatchRequest):
 
 def _hash_example_input(example: Any) -> int:
     """Hash the input of an (x, y) pair, or the whole example if it has another structure."""
-    return _hash_to_int(
-        example[0] if isinstance(example, PairBatch) or is_flat_xy_pair(example) else example
-    )
+    is_pair = isinstance(example, PairBatch) or is_flat_xy_pair(example)
+    return _hash_to_int(example[0] if is_pair else example)
 
 
 def _digest_rows(values: Tensor) -> Iterator[int]:
@@ -194,13 +181,7 @@ class UnknownSides(Exception):
 def create_split_record(row_hashes: NDArray[Any], assignments: IntArray) -> NDArray[Any]:
     """Build the record from which a site restores its train/test split after its data change.
 
-    Args:
-        row_hashes: A structured array with the hashes that identify each row.
-        assignments: `TRAIN`, `TEST` or `UNUSED` for each row.
-
-    Returns:
-        A structured array with the fields of `row_hashes`, the assignment ("side"), and a flag
-        "is_present" that is True for every row.
+    It has the fields of `row_hashes`, each row's assignment ("side"), and "is_present" set to True.
     """
     record = np.ones(len(row_hashes), RECORD_DTYPE)
     for name, _ in ROW_KEY_FIELDS:
@@ -269,17 +250,10 @@ def carry_over_train_test_split(
 
 
 def _match_rows_to_record(split_record: NDArray[Any], row_hashes: NDArray[Any]) -> IntArray:
-    """Match a site's current rows to the rows that the run has seen before, by their hashes.
+    """Return the index in `split_record` of each of a site's current rows; -1 for a new row.
 
     Exact matches come first, then matches on fewer fields, such as only the inputs or the file
     path. Duplicate rows are matched one to one, in order.
-
-    Args:
-        split_record: The hashes of the earlier rows, as a structured array.
-        row_hashes: The hashes of the current rows.
-
-    Returns:
-        For each current row, its index in `split_record`, or -1 if the row is new.
     """
     entries = np.full(len(row_hashes), -1)
     for names in _MATCH_FIELDS:
@@ -304,13 +278,7 @@ def _find_held_out_group_rows(
     """Return the indices of a site's current rows whose group was earlier kept out of training.
 
     A group, such as one patient's rows, is recognized by its name or by any of its rows.
-
-    Args:
-        split_record: The hashes and train/test assignments of the rows that the run has seen
-            before.
-        row_hashes: The hashes of the current rows, including those of their group names.
-        row_groups: The group index of each current row.
-        record_indices: Each current row's index in `split_record`, or -1 for a new row.
+    `record_indices` is the result of `_match_rows_to_record`.
 
     Raises:
         UnknownSides: A group has both training and held-out rows.
@@ -367,27 +335,15 @@ def _select_split(data: Dataset, assignment: IntArray, split: int) -> tuple[Tens
             masks.reverse()
     x, y = sets[0]
     if masks[1].any():
-        _check_files_can_change_split(data)
+        # A moved file would keep the transforms of its old dataset, such as augmentation. Other
+        # examples need no check, since they are identified by their transformed values.
+        if isinstance(data, FunctionDataset) and _list_example_files(data):
+            if _unwrap_subsets(data.sets[0]) is not _unwrap_subsets(data.sets[1]):
+                raise UnknownSides(IMMOVABLE)
         x = _concat_train_test_inputs(x, sets[1][0])
         y = torch.cat([y, sets[1][1]])
     rows = np.flatnonzero(np.concatenate(masks))
     return select_rows_keeping_lazy(x, rows), select_rows_keeping_lazy(y, rows)
-
-
-def _check_files_can_change_split(data: Dataset) -> None:
-    """Check that example files can move between a site's training set and test set.
-
-    A moved file would keep the transforms of its old dataset, such as training augmentation.
-    Examples that are not files need no check, since they are identified by their transformed
-    values.
-
-    Raises:
-        UnknownSides: A site's data function has returned file-based training and test sets that are
-            not subsets of one dataset, so their transforms may differ.
-    """
-    if isinstance(data, FunctionDataset) and list_example_files(data):
-        if _unwrap_subsets(data.sets[0]) is not _unwrap_subsets(data.sets[1]):
-            raise UnknownSides(IMMOVABLE)
 
 
 def _unwrap_subsets(dataset: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Load a node's data with the site's custom function, configured as `data = "FILE.py:NAME"`."""
+"""Load a node's data with its function, `data = "FILE.py:NAME"`, and summarize its inputs."""
 
 import re
 import sys
@@ -24,7 +24,6 @@ from fedlocal.data.lazy.opening import can_stream
 from fedlocal.data.lazy.stream import PairBatch, Stream, concat_pair_batches
 from fedlocal.data.lazy.structures import hash_nested_values, iterate_leaf_values
 from fedlocal.data.loaders.custom import as_dataset
-from fedlocal.data.loaders.names import ClassNumbering
 from fedlocal.data.loaders.nodes.node_dataset import (
     FunctionDataset,
     build_custom_data_schema,
@@ -89,7 +88,9 @@ def load_from_function(
         elif isinstance(x, StreamedInputs):
             _store_example_digests(x.stream)
     # Keep only the classes of a table's preprocessing: the handshake would send its statistics.
-    target = Target("class", _list_class_names(numberings, dataset))
+    # They are the longest list that must match across sites, and None for regression.
+    names = max(((*one.numbers,) for one in numberings if one.is_strict), key=len, default=())
+    target = Target("class", names if names or dataset.num_classes else None)
     field_values |= {"preparation": Preparation(target, (), {}, name)}
     field_values |= {"pixels": None, "scaling": get_image_normalization(dataset)}
     return FunctionDataset(
@@ -133,27 +134,14 @@ def _import_function(file: Path, name: str) -> Callable[[], Any]:
     return function
 
 
-def _list_class_names(numberings: list[ClassNumbering], dataset: Dataset) -> tuple[str, ...] | None:
-    """Return the class names, in label order, of the data that a site's function has returned.
-
-    `numberings` are the name-to-index mappings that the returned datasets declare. The longest one
-    whose names must match across sites (`is_strict`) is used. Without one, the result is () if
-    `dataset` is for classification, and None for regression.
-    """
-    names = max(((*one.numbers,) for one in numberings if one.is_strict), key=len, default=())
-    return names if names or dataset.num_classes else None
-
-
 def _store_example_digests(stream: Stream) -> None:
     """Read and hash every example of a streamed dataset, so that any later change is detected.
 
     The hashes are stored in `stream.row_digests` and folded into `stream.digest`, which otherwise
     covers only a sample of the inputs.
     """
-    blocks = split_into_blocks(np.arange(len(stream.targets)))
-    stream.row_digests = np.concatenate(
-        [*stream.prefetcher.iterate([*map(_RowDigestRequest, blocks)])]
-    )
+    requests = [*map(_RowDigestRequest, split_into_blocks(np.arange(len(stream.targets))))]
+    stream.row_digests = np.concatenate([*stream.prefetcher.iterate(requests)])
     stream.digest = hash_nested_values((stream.digest, stream.row_digests))
 
 
@@ -240,7 +228,10 @@ def format_input_statistics(x: Tensor) -> str:
     count = 0
     for size, batch in _iterate_sample_batches(x):
         count += size
-        for place, tensor in enumerate(_list_dense_tensors(batch)):
+        tensors = (one for one in iterate_leaf_values(batch) if isinstance(one, Tensor))
+        dense = (one for one in tensors if one.layout == torch.strided and not one.is_nested)
+        real = [one for one in dense if not one.is_complex()]
+        for place, tensor in enumerate(real[:_MAX_SHOWN_TENSORS]):
             summaries[place].add(tensor)
     sample = f" (sample of {count})" if count < len(x) else ""
     if not isinstance(x, CollatedInputs):
@@ -268,10 +259,3 @@ def _iterate_sample_batches(x: Tensor) -> Iterator[tuple[int, Any]]:
             yield 1, x[row : row + 1]
         if monotonic() > deadline:
             return
-
-
-def _list_dense_tensors(batch: Any) -> list[Tensor]:
-    """Return the first few dense, real-valued tensors in a possibly nested batch."""
-    tensors = (one for one in iterate_leaf_values(batch) if isinstance(one, Tensor))
-    dense = (one for one in tensors if one.layout == torch.strided and not one.is_nested)
-    return [one for one in dense if not one.is_complex()][:_MAX_SHOWN_TENSORS]

@@ -1,12 +1,8 @@
 """Tokenize a conversation with a chat template, and mark the tokens of the answers.
 
-The rendered text is tokenized as a whole, as it is at inference time.
-
-Locate the assistant's answers in the text that a chat template renders.
-
-The conversation is rendered a second time with placeholders for the answers, so the chat template
-needs no answer markers. All answers are replaced at once, which takes time linear in the number of
-turns.
+The rendered text is tokenized as a whole, as it is at inference time. To locate the answers, the
+conversation is rendered a second time with placeholders for them, so the template needs no answer
+markers. All answers are replaced at once, which takes time linear in the number of turns.
 """
 
 import logging
@@ -84,7 +80,7 @@ class ChatTokenizer:
         """
         with wrap_parse_errors(Path(example.location), f"messages for {self.template_name}"):
             text = self.render(example.messages)
-            spans = find_answer_spans(self.render, example.messages, example.answer_indices, text)
+            spans = _find_answer_spans(self.render, example.messages, example.answer_indices, text)
             if spans is None:
                 raise self._build_template_error(
                     example, "does not write the answer as one contiguous text"
@@ -97,20 +93,22 @@ class ChatTokenizer:
         self._check_prompts(example, text)
         ids = np.array(encoding["input_ids"])
         token_ends = np.array([end for _, end in encoding["offset_mapping"]])
-        positions = [
-            at
-            for span in spans
-            for at in self._find_answer_tokens(example, text, ids, token_ends, span)
-        ]
+        positions = list[int]()
+        for start, end in spans:
+            # An answer includes its end token, which may follow a space.
+            after_whitespace = next(_WHITESPACE_PATTERN.finditer(text, end)).end()
+            first, last = np.searchsorted(token_ends, [start, after_whitespace], "right")
+            if last == len(ids) or ids[last] not in self.end_token_ids:
+                raise self._build_template_error(
+                    example, "has no special token after an answer to mark its end"
+                )
+            positions += range(first, last + 1)
         num_dropped_reasonings = sum(
-            extract_reasoning(example.messages[at]) not in text[start:end]
+            _extract_reasoning(example.messages[at]) not in text[start:end]
             for at, (start, end) in zip(example.answer_indices, spans, strict=True)
         )
-        return (
-            ids[: max(positions, default=-1) + 1],
-            np.array(positions, np.int64),
-            num_dropped_reasonings,
-        )
+        length = max(positions, default=-1) + 1
+        return ids[:length], np.array(positions, np.int64), num_dropped_reasonings
 
     def _check_prompts(self, example: Conversation, text: str) -> None:
         """Raise FileRefused if the rendered text omits a user or system message.
@@ -126,32 +124,6 @@ class ChatTokenizer:
                     raise self._build_template_error(
                         example, f"leaves out the message of the {message['role']}"
                     )
-
-    def _find_answer_tokens(
-        self,
-        example: Conversation,
-        text: str,
-        ids: IntArray,
-        token_ends: IntArray,
-        span: tuple[int, int],
-    ) -> range:
-        """Return the token positions of an answer and its end token, which may follow a space.
-
-        Args:
-            example: The conversation, for error messages.
-            text: The rendered conversation.
-            ids: The token ids of `text`.
-            token_ends: The character offset at which each token ends.
-            span: The (start, end) character offsets of the answer.
-        """
-        start, end = span
-        after_whitespace = next(_WHITESPACE_PATTERN.finditer(text, end)).end()
-        first, last = np.searchsorted(token_ends, [start, after_whitespace], "right")
-        if last == len(ids) or ids[last] not in self.end_token_ids:
-            raise self._build_template_error(
-                example, "has no special token after an answer to mark its end"
-            )
-        return range(first, last + 1)
 
     def _build_template_error(self, example: Conversation, problem: str) -> FileRefused:
         """Build the error for a conversation that the template cannot render correctly."""
@@ -176,12 +148,18 @@ def load_chat_tokenizer(name: str, template: str | None) -> ChatTokenizer:
     tokenizer = _load_tokenizer(name)
     end_token_ids = frozenset({*tokenizer.all_special_ids, *tokenizer.added_tokens_decoder})
     if template == "plain" or (template is None and not tokenizer.chat_template):
-        return ChatTokenizer(
-            tokenizer,
-            _build_builtin_chat_template(name, tokenizer),
-            "the plain template",
-            end_token_ids,
-        )
+        if tokenizer.eos_token is None:
+            raise ValueError(
+                f"dataset.tokenizer={name} has no end-of-sequence token; use the tokenizer of"
+                " a causal language model"
+            )
+        # The template starts with a BOS token if the tokenizer adds one to every text.
+        adds_bos = tokenizer("a")["input_ids"][:1] == [tokenizer.bos_token_id]
+        if not tokenizer.chat_template:
+            preview = f"### User:\n...\n\n### Assistant:\n...{tokenizer.eos_token}"
+            log.warning("%s has no chat template; the plain one is %r", name, preview)
+        plain = "{{ bos_token }}" * adds_bos + PLAIN
+        return ChatTokenizer(tokenizer, plain, "the plain template", end_token_ids)
     custom_template = None if template is None else read_text(Path(template).expanduser())
     chat = ChatTokenizer(
         tokenizer, custom_template, f"the chat template of {template or name}", end_token_ids
@@ -226,27 +204,6 @@ def _silence_hub_retries() -> Iterator[None]:
         hub.setLevel(before)
 
 
-def _build_builtin_chat_template(tokenizer_name: str, tokenizer: Any) -> str:
-    """Return the Jinja source of the built-in "### User: ... ### Assistant: ..." chat template.
-
-    The template starts with a BOS token if the tokenizer adds one to every text. A warning shows
-    the format if the tokenizer, called `tokenizer_name` in messages, has no template of its own.
-
-    Raises:
-        ValueError: The tokenizer has no end-of-sequence token.
-    """
-    if tokenizer.eos_token is None:
-        raise ValueError(
-            f"dataset.tokenizer={tokenizer_name} has no end-of-sequence token; use the tokenizer of"
-            " a causal language model"
-        )
-    adds_bos = tokenizer("a")["input_ids"][:1] == [tokenizer.bos_token_id]
-    preview = f"### User:\n...\n\n### Assistant:\n...{tokenizer.eos_token}"
-    if not tokenizer.chat_template:
-        log.warning("%s has no chat template; the plain one is %r", tokenizer_name, preview)
-    return "{{ bos_token }}" * adds_bos + PLAIN
-
-
 def _check_template_separates_roles(chat_tokenizer: ChatTokenizer) -> None:
     """Raise ValueError if the template renders user and assistant messages identically."""
 
@@ -268,28 +225,21 @@ def _check_template_separates_roles(chat_tokenizer: ChatTokenizer) -> None:
         )
 
 
-def find_answer_spans(
+def _find_answer_spans(
     render: Callable[[Messages], str], messages: Messages, answer_indices: Sequence[int], text: str
 ) -> list[Span] | None:
     """Locate the assistant's answers in a conversation that a chat template has rendered.
 
-    Args:
-        render: Formats a list of messages as text with the chat template.
-        messages: The conversation.
-        answer_indices: Indices of the messages to find.
-        text: The result of `render(messages)`.
+    `render` applies the template, and `text` is `render(messages)`.
 
     Returns:
         The (start, end) character offsets of each answer in `text`, including any chain of thought.
         None if the template does not render every answer contiguously.
     """
-    spans = (
-        None
-        if _PLACEHOLDER_START in text
-        else _find_verbatim_answer_spans(render, messages, answer_indices, text)
-    )
-    if spans is not None:
-        return spans
+    if _PLACEHOLDER_START not in text:
+        spans = _find_verbatim_answer_spans(render, messages, answer_indices, text)
+        if spans is not None:
+            return spans
     # The template rewrites the text of an answer, so only its surroundings can be recognized.
     single_spans = [
         _find_one_answer_span(render, messages, index, text) for index in answer_indices
@@ -297,7 +247,7 @@ def find_answer_spans(
     return None if None in single_spans else [span for span in single_spans if span]
 
 
-def extract_reasoning(message: dict[str, str]) -> str:
+def _extract_reasoning(message: dict[str, str]) -> str:
     """Return the chain of thought that precedes an assistant's answer; "" if there is none.
 
     It is taken from the message's `reasoning_content`, or else from a <think> block in `content`.
@@ -314,28 +264,18 @@ def _split_think_block(content: str) -> tuple[str, str, str, str]:
     last = content.rfind(_THINK_END_TAG) + len(_THINK_END_TAG)
     if first < 0:
         return "", "", "", content
-    start = (
-        content.index(_THINK_START_TAG) + len(_THINK_START_TAG)
-        if content.lstrip().startswith(_THINK_START_TAG)
-        else 0
-    )
+    start = 0
+    if content.lstrip().startswith(_THINK_START_TAG):
+        start = content.index(_THINK_START_TAG) + len(_THINK_START_TAG)
     return content[:start], content[start:first], content[first:last], content[last:]
 
 
 def _find_verbatim_answer_spans(
     render: Callable[[Messages], str], messages: Messages, answer_indices: Sequence[int], text: str
 ) -> list[Span] | None:
-    """Locate all assistant answers in a rendered chat, by re-rendering it with placeholders.
+    """Locate all answers as `_find_answer_spans` does, by one rendering with placeholders.
 
-    Args:
-        render: Formats a list of messages as text with the chat template.
-        messages: The conversation.
-        answer_indices: Indices of the messages to locate.
-        text: The result of `render(messages)`.
-
-    Returns:
-        The (start, end) character offsets of each answer in `text`. None unless the template copies
-        the answers verbatim, apart from trimming whitespace.
+    The result is None unless the template copies the answers verbatim, up to outer whitespace.
     """
     replaced_texts = list[str]()
     message_indices = list[int]()
@@ -357,10 +297,8 @@ def _find_verbatim_answer_spans(
             opening + (to_placeholder(thought, index) if thought.strip() else thought) + closing
         )
         shaped[index] = {"role": "assistant", "content": content + to_placeholder(final, index)}
-        bare[index] = {
-            "role": "assistant",
-            "content": f"{_PLACEHOLDER_START}{len(replaced_texts) - 1}{_PLACEHOLDER_END}",
-        }
+        placeholder = f"{_PLACEHOLDER_START}{len(replaced_texts) - 1}{_PLACEHOLDER_END}"
+        bare[index] = {"role": "assistant", "content": placeholder}
         if reasoning := messages[index].get(REASONING_KEYS[0]):
             shaped[index] |= dict.fromkeys(REASONING_KEYS, to_placeholder(reasoning, index))
     pieces = _PLACEHOLDER_PATTERN.split(render(shaped))
@@ -372,11 +310,8 @@ def _find_verbatim_answer_spans(
     ]
     order = [message_indices[number] for number in numbers]
     is_in_order = order == sorted(order) and len({*numbers}) == len(numbers)
-    is_complete = (
-        [message_indices[int(one)] for one in bare_pieces[1::2]]
-        == [*answer_indices]
-        == sorted({*order})
-    )
+    bare_order = [message_indices[int(one)] for one in bare_pieces[1::2]]
+    is_complete = bare_order == [*answer_indices] == sorted({*order})
     if not (is_in_order and is_complete and "".join(filled) == text):
         return None
     ends = [*accumulate(map(len, filled))]
@@ -396,15 +331,8 @@ def _find_verbatim_answer_spans(
 def _count_answer_prefix_chars(text_before_answer: str, text_before_plain_answer: str) -> int:
     """Return the length of the whitespace and <think> tag with which a rendered answer begins.
 
-    An assistant's answer is located in a chat template's output by substituting a placeholder for
-    its text. This prefix comes before the placeholder, yet belongs to the answer. Comparing two
-    renderings separates the prefix from the template's own text.
-
-    Args:
-        text_before_answer: The rendered text before the placeholder, which may end in a <think>
-            tag.
-        text_before_plain_answer: The same text when the answer has neither reasoning nor outer
-            whitespace.
+    This prefix comes before the answer's placeholder, yet belongs to the answer. It is told from
+    the template's own text by a second rendering, without reasoning and outer whitespace.
     """
     text_before_answer = text_before_answer.lstrip()
     shared = commonprefix([text_before_answer, text_before_plain_answer.lstrip()])  # noqa: RUF071 (texts, not paths)

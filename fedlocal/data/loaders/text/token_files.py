@@ -1,8 +1,8 @@
-"""Read token streams from .bin and .npy files, or by tokenizing a text file."""
+"""Read token streams from .bin and .npy files, or by tokenizing a text or JSON file."""
 
 import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from errno import ENOMEM
 from functools import partial
 from pathlib import Path
@@ -98,7 +98,7 @@ def read_token_streams(
         for path, tokens in zip(text_paths, token_arrays, strict=True)
     }
     streams = [
-        text_streams[path] if path in text_streams else memmap_tokens(path, most, token_dtype)
+        text_streams[path] if path in text_streams else _memmap_tokens(path, most, token_dtype)
         for path in paths
     ]
     return streams, size, vocabulary
@@ -109,7 +109,7 @@ def _read_corpus_bytes(path: Path) -> bytes:
 
     If the file holds JSON records, only their text fields are returned, joined and as UTF-8.
     """
-    if (text := read_json_corpus(path)) is not None:
+    if (text := _read_json_corpus(path)) is not None:
         return text.encode()
     content = read_decompressed_bytes(path)
     warn_if_not_plain_text(path, content)
@@ -119,14 +119,8 @@ def _read_corpus_bytes(path: Path) -> bytes:
 def _read_corpus_text(
     path: Path, bytes_per_character: int, max_characters: int | None = None
 ) -> str:
-    """Read a whole text; raise FileRefused if tokenizing it would exceed the free memory.
-
-    Args:
-        path: The file.
-        bytes_per_character: Memory that tokenization needs per character.
-        max_characters: Number of characters that will be tokenized; None for all.
-    """
-    if (text := read_json_corpus(path)) is None:
+    """Read a whole text; refuse it if tokenizing `max_characters` would exceed the free memory."""
+    if (text := _read_json_corpus(path)) is None:
         text = read_text(path)
         warn_if_not_plain_text(path, text)
     count = min(len(text), max_characters or len(text))
@@ -140,275 +134,7 @@ def _read_corpus_text(
     return text
 
 
-def _encode_characters(
-    paths: Sequence[Path], max_tokens: int | None, vocabulary_path: Path | None = None
-) -> tuple[list[Tokens], int, Vocabulary]:
-    """Tokenize text files with one token per character.
-
-    Args:
-        paths: The files.
-        max_tokens: Number of characters to encode from the start of each file; None for all.
-        vocabulary_path: Another run's vocabulary.json, which fixes the token ids. None numbers
-            all characters of the whole files in code point order.
-
-    Returns:
-        The tokens of each file, the vocabulary size, and the vocabulary.
-    """
-    texts = [_read_corpus_text(path, _BUILTIN_BYTES_PER_CHARACTER, max_tokens) for path in paths]
-    if vocabulary_path is None:
-        alphabet = "".join(sorted(set[str]().union(*texts)))
-    else:
-        alphabet = read_vocabulary(vocabulary_path, "characters").characters
-        for path, text in zip(paths, texts, strict=True):
-            if unknown := "".join(sorted({*text[:max_tokens]} - {*alphabet})):
-                raise FileRefused(
-                    f"{path} has characters that {vocabulary_path} lacks: {unknown[:20]!r};"
-                    " remove them, or train both runs with dataset.tokenizer=bytes"
-                )
-    index = np.zeros(0x110000, np.min_scalar_type(len(alphabet)))
-    index[[*map(ord, alphabet)]] = np.arange(len(alphabet))
-    points = (np.frombuffer(text[:max_tokens].encode("utf-32-le"), "<u4") for text in texts)
-    return [index[each] for each in points], len(alphabet), Vocabulary(characters=alphabet)
-
-
-def _encode_with_tokenizer(
-    paths: Sequence[Path], tokenizer_name: str
-) -> tuple[list[Tokens], int, Vocabulary]:
-    """Tokenize text files with the Hugging Face tokenizer whose name or path is `tokenizer_name`.
-
-    Returns:
-        The tokens of each file, the vocabulary size, and a record of the tokenizer.
-    """
-    tokenizer = _load_tokenizer(tokenizer_name)
-    texts = (_read_corpus_text(path, _TOKENIZER_BYTES_PER_CHARACTER) for path in paths)
-    encodings = (tokenizer.encode(text, add_special_tokens=False) for text in texts)
-    streams: list[Tokens] = [np.array(one.ids, np.int32) for one in encodings]
-    indices = tokenizer.get_vocab()
-    if (unknown := _find_unknown_token(tokenizer, indices)) is not None:
-        parts = {str(path): stream for path, stream in zip(paths, streams, strict=True)}
-        warn_of_unknown_tokens(
-            tokenizer_name, parts, unknown, "choose another dataset.tokenizer, or bytes"
-        )
-    return streams, max(indices.values()) + 1, Vocabulary.from_tokenizer(tokenizer_name, indices)
-
-
-def _find_unknown_token(tokenizer: Any, id_by_token: Mapping[str, int]) -> int | None:
-    """Return the id of a tokenizer's out-of-vocabulary token; None if it has none.
-
-    `id_by_token` maps each token to its id. "<unk>" and "[UNK]" are looked up too, since a Unigram
-    model does not expose its unknown token.
-    """
-    stated = getattr(getattr(tokenizer, "model", None), "unk_token", None) or "<unk>"
-    return next(
-        (id_by_token[name] for name in (stated, "<unk>", "[UNK]") if name in id_by_token), None
-    )
-
-
-def _load_tokenizer(name: str) -> Any:
-    """Load a `tokenizers.Tokenizer` from a tokenizer.json, its folder, or the Hub."""
-    try:
-        from tokenizers import Tokenizer  # pyright: ignore[reportMissingImports]
-    except ImportError as error:
-        raise ImportError(
-            f"dataset.tokenizer={name} needs a package: uv pip install 'fedlocal[language]';"
-            " characters and bytes need none"
-        ) from error
-    local = Path(name).expanduser()
-    local = local / "tokenizer.json" if local.is_dir() else local
-    advice = (
-        "give characters, bytes, a tokenizer.json, or a name on Hugging Face if the Hub is"
-        " reachable"
-    )
-    with wrap_parse_errors(Path(name), "a tokenizer", advice):
-        if local.suffix == ".json":
-            return _disable_truncation_and_padding(Tokenizer.from_str(read_text(local)))
-        return _disable_truncation_and_padding(Tokenizer.from_pretrained(name))
-
-
-def _disable_truncation_and_padding(tokenizer: Any) -> Any:
-    """Return an encoder without the truncation and padding that the tokenizer file may set."""
-    if hasattr(tokenizer, "compile"):
-        # From version 1.0 of the package on.
-        tokenizer.truncation = tokenizer.padding = None
-        return tokenizer.compile()
-    tokenizer.no_truncation()
-    tokenizer.no_padding()
-    return tokenizer
-
-
-def check_token_dtype(token_dtype: str | None) -> None:
-    """Raise ValueError unless `token_dtype` is None or an integer dtype such as "uint16"."""
-    if token_dtype is not None and token_dtype not in _DTYPES:
-        raise ValueError(
-            f"dataset.token_dtype must be one of {', '.join(_DTYPES)}, got {token_dtype!r}"
-        )
-
-
-def memmap_tokens(path: Path, max_tokens: int | None, token_dtype: str | None) -> TokenStream:
-    """Memory-map the first `max_tokens` tokens of a .bin or .npy file; None maps all tokens.
-
-    A file header takes precedence over `token_dtype`, for which None assumes uint16.
-
-    Raises:
-        ValueError: The file does not hold tokens of its dtype.
-    """
-    first_bytes = _read_first_bytes(path)
-    if _is_npy(path, first_bytes):
-        return open_mapped_stream(path, max_tokens, "npy", partial(_memmap_npy, path))
-    header_dtype = _detect_llmc_dtype(first_bytes)
-    dtype_name = header_dtype or token_dtype or "uint16"
-    offset = _LLMC_HEADER_BYTES if header_dtype else 0
-    dtype = np.dtype(dtype_name).newbyteorder("<")
-    advice = "set dataset.token_dtype to the dtype that the tokens were written with, such as uint8"
-    with wrap_parse_errors(
-        path, f"tokens of {dtype_name}", "download it again" if header_dtype else advice
-    ):
-        if header_dtype:
-            _warn_of_token_count_mismatch(
-                path, dtype, header_token_count=int.from_bytes(first_bytes[8:12], "little")
-            )
-        map_file = partial(_memmap_raw_tokens, path, dtype, offset, max_tokens)
-        stream = open_mapped_stream(path, max_tokens, f"{dtype_name} from byte {offset}", map_file)
-    if not (header_dtype or token_dtype):
-        _reject_32_or_64_bit_tokens(path, first_bytes)
-    return stream
-
-
-def warn_of_assumed_dtype(paths: Sequence[Path], token_dtype: str | None) -> None:
-    """Warn if the dtype of .bin token files is only assumed, or if a stated dtype has no effect.
-
-    If `token_dtype` is None, one warning says that files without a header are read as uint16, and
-    another names those that do not look like uint16. Otherwise the only warning is for the case
-    that every file has a header, which takes precedence.
-    """
-    headerless = list[str]()
-    files_by_reason = defaultdict[str, list[str]](list)
-    for path in paths:
-        if path.suffix != ".bin":
-            continue
-        first_bytes = _read_first_bytes(path)
-        if not (_is_npy(path, first_bytes) or _detect_llmc_dtype(first_bytes)):
-            headerless.append(path.name)
-            files_by_reason[_explain_not_uint16(first_bytes)].append(str(path))
-    if token_dtype is not None:
-        if not headerless:
-            log.warning("dataset.token_dtype has no effect: no file is a .bin without a header")
-    elif headerless:
-        log.warning(
-            "%s: assuming uint16 tokens, of 2 bytes each; dataset.token_dtype states the dtype",
-            format_name_list(headerless),
-        )
-        for reason, files in files_by_reason.items():
-            if reason:
-                log.warning("%s: probably not uint16 tokens: %s", format_name_list(files), reason)
-
-
-def _read_first_bytes(path: Path) -> bytes:
-    """Read the first 64 KiB of a token file, from which its format and dtype are detected."""
-    with require_regular_file(path).open("rb") as file:
-        return file.read(_SAMPLE_BYTES)
-
-
-def _is_npy(path: Path, first_bytes: bytes) -> bool:
-    """Return whether a file is in .npy format, by its suffix or its magic bytes."""
-    return path.suffix == ".npy" or first_bytes.startswith(_NPY_MAGIC)
-
-
-def _detect_llmc_dtype(first_bytes: bytes) -> str | None:
-    """Return the token dtype that an llm.c file header declares; None without such a header."""
-    return (
-        _LLMC_DTYPE_BY_MAGIC.get(first_bytes[:4])
-        if len(first_bytes) >= _LLMC_HEADER_BYTES
-        else None
-    )
-
-
-def _reject_32_or_64_bit_tokens(path: Path, first_bytes: bytes) -> None:
-    """Raise FileRefused if a file that is read as uint16 seems to have 32-bit or 64-bit tokens."""
-    values = np.frombuffer(first_bytes, "<u2", min(len(first_bytes) // 2, 4096))
-    # The upper halves of wider numbers are small, as vocabularies have less than 2^18 tokens.
-    if len(values) >= 64 and values[1::2].max() < 4 and values[::2].max() >= 16:
-        raise FileRefused(
-            f"{path}: every second uint16 value is near 0, as if its tokens had 32 or 64 bits; set"
-            " dataset.token_dtype to their dtype, such as uint32 or int64"
-        )
-
-
-def _explain_not_uint16(first_bytes: bytes) -> str:
-    """Return why the start of a file does not look like uint16 tokens; "" if it does."""
-    if first_bytes.startswith((b"PK\3\4", b"\x1f\x8b\x08")):
-        return "this is an archive, as from torch.save or gzip; write the tokens with numpy.save"
-    values = np.frombuffer(first_bytes, "<u2", len(first_bytes) // 2)
-    if len(values) < 64 or not values.any():
-        return ""
-    if int(values[1::2].max()) * 1000 < int(values[::2].max()):
-        return (
-            "every second value is near 0; for wider tokens set dataset.token_dtype=uint32 or int64"
-        )
-    low, high = (np.bincount(part, minlength=256) for part in (values & 255, values >> 8))
-    if low[0] == len(values):
-        return "all are multiples of 256, as in a big-endian file; write them with numpy.save"
-    if np.abs(low - high).sum() / (2 * len(values)) < _SAME_DISTRIBUTION_THRESHOLD:
-        return (
-            "the low and the high bytes have the same distribution; if each byte is a token, set"
-            " dataset.token_dtype=uint8"
-        )
-    return ""
-
-
-def _memmap_npy(path: Path) -> np.memmap[Any, Any]:
-    """Memory-map a .npy of token ids; raise FileRefused unless it is a 1-D integer array."""
-    with wrap_parse_errors(path, "a .npy of tokens", "write it with numpy.save"):
-        stream = np.lib.format.open_memmap(path, mode="r")
-    if stream.ndim != 1 or stream.dtype.kind not in "iu":
-        raise FileRefused(
-            f"{path} has {stream.dtype} {list(stream.shape)}; tokens are one row of integers [n]"
-        )
-    return stream
-
-
-def _warn_of_token_count_mismatch(
-    path: Path, dtype: np.dtype[Any], header_token_count: int
-) -> None:
-    """Warn if a token file in llm.c format has more or fewer tokens than its header states.
-
-    `header_token_count` is the count in the header; 0 skips the check.
-    """
-    count = (path.stat().st_size - _LLMC_HEADER_BYTES) // dtype.itemsize
-    if header_token_count and count != header_token_count:
-        log.warning(
-            "%s has %s tokens, and its header announces %s; it may be incomplete, or several files"
-            " joined, whose headers are read as tokens",
-            path,
-            f"{count:,}",
-            f"{header_token_count:,}",
-        )
-
-
-def _memmap_raw_tokens(
-    path: Path, dtype: np.dtype[Any], offset: int, max_tokens: int | None
-) -> np.memmap[Any, Any]:
-    """Memory-map the token ids that start at byte `offset` of a binary file.
-
-    Only the first `max_tokens` tokens are mapped, since all mapped bytes count against an address
-    space limit (`ulimit -v`). None maps all tokens.
-    """
-    count, rest = divmod(path.stat().st_size - offset, dtype.itemsize)
-    if rest:
-        raise ValueError(f"its size is no multiple of {dtype.itemsize} bytes")
-    try:
-        return np.memmap(path, dtype, "r", offset, (min(count, max_tokens or count),))
-    except OSError as error:
-        if error.errno != ENOMEM:
-            raise
-        raise FileRefused(
-            f"{path}: mapping {min(count, max_tokens or count):,} tokens needs more address space"
-            " than this process has; raise `ulimit -v`, or read only the start of the file with"
-            " dataset.max_tokens"
-        ) from error
-
-
-def read_json_corpus(path: Path) -> str | None:
+def _read_json_corpus(path: Path) -> str | None:
     """Join the text field of a JSON or JSON Lines file's records, separated by blank lines.
 
     The field is "text" or "content", or the records' only key. The choice is logged.
@@ -465,3 +191,239 @@ def warn_if_not_plain_text(path: Path, content: str | bytes) -> None:
             " separators; to train on texts alone, write them to a .txt file",
             path,
         )
+
+
+def _encode_characters(
+    paths: Sequence[Path], max_tokens: int | None, vocabulary_path: Path | None = None
+) -> tuple[list[Tokens], int, Vocabulary]:
+    """Tokenize text files with one token per character, up to `max_tokens` of each file.
+
+    `vocabulary_path` is another run's vocabulary.json, which fixes the token ids. None numbers all
+    characters of the whole files in code point order.
+
+    Returns:
+        The tokens of each file, the vocabulary size, and the vocabulary.
+    """
+    texts = [_read_corpus_text(path, _BUILTIN_BYTES_PER_CHARACTER, max_tokens) for path in paths]
+    if vocabulary_path is None:
+        alphabet = "".join(sorted(set[str]().union(*texts)))
+    else:
+        alphabet = read_vocabulary(vocabulary_path, "characters").characters
+        for path, text in zip(paths, texts, strict=True):
+            if unknown := "".join(sorted({*text[:max_tokens]} - {*alphabet})):
+                raise FileRefused(
+                    f"{path} has characters that {vocabulary_path} lacks: {unknown[:20]!r};"
+                    " remove them, or train both runs with dataset.tokenizer=bytes"
+                )
+    index = np.zeros(0x110000, np.min_scalar_type(len(alphabet)))
+    index[[*map(ord, alphabet)]] = np.arange(len(alphabet))
+    points = (np.frombuffer(text[:max_tokens].encode("utf-32-le"), "<u4") for text in texts)
+    return [index[each] for each in points], len(alphabet), Vocabulary(characters=alphabet)
+
+
+def _encode_with_tokenizer(
+    paths: Sequence[Path], tokenizer_name: str
+) -> tuple[list[Tokens], int, Vocabulary]:
+    """Tokenize text files with the Hugging Face tokenizer whose name or path is `tokenizer_name`.
+
+    Returns:
+        The tokens of each file, the vocabulary size, and a record of the tokenizer.
+    """
+    tokenizer = _load_tokenizer(tokenizer_name)
+    texts = (_read_corpus_text(path, _TOKENIZER_BYTES_PER_CHARACTER) for path in paths)
+    encodings = (tokenizer.encode(text, add_special_tokens=False) for text in texts)
+    streams: list[Tokens] = [np.array(one.ids, np.int32) for one in encodings]
+    indices = tokenizer.get_vocab()
+    # A Unigram model does not expose its unknown token, so the usual names are looked up too.
+    stated = getattr(getattr(tokenizer, "model", None), "unk_token", None) or "<unk>"
+    unknown = next((indices[one] for one in (stated, "<unk>", "[UNK]") if one in indices), None)
+    if unknown is not None:
+        parts = {str(path): stream for path, stream in zip(paths, streams, strict=True)}
+        warn_of_unknown_tokens(
+            tokenizer_name, parts, unknown, "choose another dataset.tokenizer, or bytes"
+        )
+    return streams, max(indices.values()) + 1, Vocabulary.from_tokenizer(tokenizer_name, indices)
+
+
+def _load_tokenizer(name: str) -> Any:
+    """Load a `tokenizers.Tokenizer` from a tokenizer.json, its folder, or the Hub."""
+    try:
+        from tokenizers import Tokenizer  # pyright: ignore[reportMissingImports]
+    except ImportError as error:
+        raise ImportError(
+            f"dataset.tokenizer={name} needs a package: uv pip install 'fedlocal[language]';"
+            " characters and bytes need none"
+        ) from error
+    local = Path(name).expanduser()
+    local = local / "tokenizer.json" if local.is_dir() else local
+    advice = (
+        "give characters, bytes, a tokenizer.json, or a name on Hugging Face if the Hub is"
+        " reachable"
+    )
+    with wrap_parse_errors(Path(name), "a tokenizer", advice):
+        if local.suffix == ".json":
+            tokenizer: Any = Tokenizer.from_str(read_text(local))
+        else:
+            tokenizer = Tokenizer.from_pretrained(name)
+        # Disable the truncation and padding that the tokenizer file may set.
+        if hasattr(tokenizer, "compile"):
+            # From version 1.0 of the package on.
+            tokenizer.truncation = tokenizer.padding = None
+            return tokenizer.compile()
+        tokenizer.no_truncation()
+        tokenizer.no_padding()
+        return tokenizer
+
+
+def check_token_dtype(token_dtype: str | None) -> None:
+    """Raise ValueError unless `token_dtype` is None or an integer dtype such as "uint16"."""
+    if token_dtype is not None and token_dtype not in _DTYPES:
+        raise ValueError(
+            f"dataset.token_dtype must be one of {', '.join(_DTYPES)}, got {token_dtype!r}"
+        )
+
+
+def _memmap_tokens(path: Path, max_tokens: int | None, token_dtype: str | None) -> TokenStream:
+    """Memory-map the first `max_tokens` tokens of a .bin or .npy file; None maps all tokens.
+
+    A file header takes precedence over `token_dtype`, for which None assumes uint16.
+
+    Raises:
+        ValueError: The file does not hold tokens of its dtype.
+    """
+    first_bytes = _read_first_bytes(path)
+    if _is_npy(path, first_bytes):
+        return open_mapped_stream(path, max_tokens, "npy", partial(_memmap_npy, path))
+    header_dtype = _detect_llmc_dtype(first_bytes)
+    dtype_name = header_dtype or token_dtype or "uint16"
+    offset = _LLMC_HEADER_BYTES if header_dtype else 0
+    dtype = np.dtype(dtype_name).newbyteorder("<")
+    advice = "set dataset.token_dtype to the dtype that the tokens were written with, such as uint8"
+    with wrap_parse_errors(
+        path, f"tokens of {dtype_name}", "download it again" if header_dtype else advice
+    ):
+        if header_dtype:
+            announced = int.from_bytes(first_bytes[8:12], "little")
+            count = (path.stat().st_size - offset) // dtype.itemsize
+            if announced and count != announced:
+                log.warning(
+                    "%s has %s tokens, and its header announces %s; it may be incomplete, or"
+                    " several files joined, whose headers are read as tokens",
+                    path,
+                    f"{count:,}",
+                    f"{announced:,}",
+                )
+        map_file = partial(_memmap_raw_tokens, path, dtype, offset, max_tokens)
+        stream = open_mapped_stream(path, max_tokens, f"{dtype_name} from byte {offset}", map_file)
+    if not (header_dtype or token_dtype):
+        values = np.frombuffer(first_bytes, "<u2", min(len(first_bytes) // 2, 4096))
+        # The upper halves of wider numbers are small, as vocabularies have less than 2^18 tokens.
+        if len(values) >= 64 and values[1::2].max() < 4 and values[::2].max() >= 16:
+            raise FileRefused(
+                f"{path}: every second uint16 value is near 0, as if its tokens had 32 or 64 bits;"
+                " set dataset.token_dtype to their dtype, such as uint32 or int64"
+            )
+    return stream
+
+
+def warn_of_assumed_dtype(paths: Sequence[Path], token_dtype: str | None) -> None:
+    """Warn if the dtype of .bin token files is only assumed, or if a stated dtype has no effect.
+
+    If `token_dtype` is None, one warning says that files without a header are read as uint16, and
+    another names those that do not look like uint16. Otherwise the only warning is for the case
+    that every file has a header, which takes precedence.
+    """
+    headerless = list[str]()
+    files_by_reason = defaultdict[str, list[str]](list)
+    for path in paths:
+        if path.suffix != ".bin":
+            continue
+        first_bytes = _read_first_bytes(path)
+        if not (_is_npy(path, first_bytes) or _detect_llmc_dtype(first_bytes)):
+            headerless.append(path.name)
+            files_by_reason[_explain_not_uint16(first_bytes)].append(str(path))
+    if token_dtype is not None:
+        if not headerless:
+            log.warning("dataset.token_dtype has no effect: no file is a .bin without a header")
+    elif headerless:
+        log.warning(
+            "%s: assuming uint16 tokens, of 2 bytes each; dataset.token_dtype states the dtype",
+            format_name_list(headerless),
+        )
+        for reason, files in files_by_reason.items():
+            if reason:
+                log.warning("%s: probably not uint16 tokens: %s", format_name_list(files), reason)
+
+
+def _read_first_bytes(path: Path) -> bytes:
+    """Read the first 64 KiB of a token file, from which its format and dtype are detected."""
+    with require_regular_file(path).open("rb") as file:
+        return file.read(_SAMPLE_BYTES)
+
+
+def _is_npy(path: Path, first_bytes: bytes) -> bool:
+    """Return whether a file is in .npy format, by its suffix or its magic bytes."""
+    return path.suffix == ".npy" or first_bytes.startswith(_NPY_MAGIC)
+
+
+def _detect_llmc_dtype(first_bytes: bytes) -> str | None:
+    """Return the token dtype that an llm.c file header declares; None without such a header."""
+    if len(first_bytes) < _LLMC_HEADER_BYTES:
+        return None
+    return _LLMC_DTYPE_BY_MAGIC.get(first_bytes[:4])
+
+
+def _explain_not_uint16(first_bytes: bytes) -> str:
+    """Return why the start of a file does not look like uint16 tokens; "" if it does."""
+    if first_bytes.startswith((b"PK\3\4", b"\x1f\x8b\x08")):
+        return "this is an archive, as from torch.save or gzip; write the tokens with numpy.save"
+    values = np.frombuffer(first_bytes, "<u2", len(first_bytes) // 2)
+    if len(values) < 64 or not values.any():
+        return ""
+    if int(values[1::2].max()) * 1000 < int(values[::2].max()):
+        return (
+            "every second value is near 0; for wider tokens set dataset.token_dtype=uint32 or int64"
+        )
+    low, high = (np.bincount(part, minlength=256) for part in (values & 255, values >> 8))
+    if low[0] == len(values):
+        return "all are multiples of 256, as in a big-endian file; write them with numpy.save"
+    if np.abs(low - high).sum() / (2 * len(values)) < _SAME_DISTRIBUTION_THRESHOLD:
+        return (
+            "the low and the high bytes have the same distribution; if each byte is a token, set"
+            " dataset.token_dtype=uint8"
+        )
+    return ""
+
+
+def _memmap_npy(path: Path) -> np.memmap[Any, Any]:
+    """Memory-map a .npy of token ids; raise FileRefused unless it is a 1-D integer array."""
+    with wrap_parse_errors(path, "a .npy of tokens", "write it with numpy.save"):
+        stream = np.lib.format.open_memmap(path, mode="r")
+    if stream.ndim != 1 or stream.dtype.kind not in "iu":
+        raise FileRefused(
+            f"{path} has {stream.dtype} {list(stream.shape)}; tokens are one row of integers [n]"
+        )
+    return stream
+
+
+def _memmap_raw_tokens(
+    path: Path, dtype: np.dtype[Any], offset: int, max_tokens: int | None
+) -> np.memmap[Any, Any]:
+    """Memory-map the token ids that start at byte `offset` of a binary file.
+
+    Only the first `max_tokens` tokens are mapped, since all mapped bytes count against an address
+    space limit (`ulimit -v`). None maps all tokens.
+    """
+    count, rest = divmod(path.stat().st_size - offset, dtype.itemsize)
+    if rest:
+        raise ValueError(f"its size is no multiple of {dtype.itemsize} bytes")
+    try:
+        return np.memmap(path, dtype, "r", offset, (min(count, max_tokens or count),))
+    except OSError as error:
+        if error.errno != ENOMEM:
+            raise
+        raise FileRefused(
+            f"{path}: mapping {min(count, max_tokens or count):,} tokens needs more address space"
+            " than this process has; raise `ulimit -v`, or read only the start of the file with"
+            " dataset.max_tokens"
+        ) from error

@@ -63,52 +63,33 @@ def read_rgb(file: Path, background: Color | None = None) -> tuple[Image, str]:
         wrap_parse_errors(file, "an image", "save or download it again"),
         Image.open(require_regular_file(file), formats=_ALLOWED_FORMATS) as image,
     ):
-        _check_8_bit_single_frame(file, image)
-        return _remove_transparency(file, image, background).convert("RGB"), image.mode
-
-
-def _check_8_bit_single_frame(file: Path, image: Image) -> None:
-    """Raise FileRefused if conversion to one 8-bit RGB image would lose bit depth or frames."""
-    if has_high_bit_depth(image):
-        raise FileRefused(
-            f"{file} has more than 8 bits per channel (mode {image.mode}), which RGB cannot"
-            " represent; convert it to 8 bits per channel, or load the raw values with dataset=npz"
-        )
-    # A camera's MPO is a JPEG with previews behind it.
-    frames = getattr(image, "n_frames", 1)
-    if frames > 1 and image.format != "MPO":
-        raise FileRefused(f"{file} has {frames} frames; an image of one frame is needed")
-
-
-def _remove_transparency(file: Path, image: Image, background: Color | None) -> Image:
-    """Blend an image's transparent pixels with a background color.
-
-    Args:
-        file: Path of the image, for the error message.
-        image: The opened image.
-        background: An RGB color. With None, transparent pixels raise FileRefused. With an empty
-            tuple, the image is returned unchanged.
-    """
-    from PIL import Image
-
-    if background == () or not image.has_transparency_data:
-        return image
-    layer = image.convert("RGBA")
-    if layer.getchannel("A").getextrema() == (255, 255):
-        return layer
-    if background is None:
-        raise FileRefused(
-            f"{file} has transparent pixels; set a background color with imagefolder"
-            " dataset.background=[255,255,255], or convert it to RGB"
-        )
-    return Image.alpha_composite(Image.new("RGBA", layer.size, (*background, 255)), layer)
+        if has_high_bit_depth(image):
+            raise FileRefused(
+                f"{file} has more than 8 bits per channel (mode {image.mode}), which RGB cannot"
+                " represent; convert it to 8 bits per channel, or load the raw values with"
+                " dataset=npz"
+            )
+        # A camera's MPO is a JPEG with previews behind it.
+        frames = getattr(image, "n_frames", 1)
+        if frames > 1 and image.format != "MPO":
+            raise FileRefused(f"{file} has {frames} frames; an image of one frame is needed")
+        if background == () or not image.has_transparency_data:
+            return image.convert("RGB"), image.mode
+        layer = image.convert("RGBA")
+        if layer.getchannel("A").getextrema() != (255, 255):
+            if background is None:
+                raise FileRefused(
+                    f"{file} has transparent pixels; set a background color with imagefolder"
+                    " dataset.background=[255,255,255], or convert it to RGB"
+                )
+            layer = Image.alpha_composite(Image.new("RGBA", layer.size, (*background, 255)), layer)
+        return layer.convert("RGB"), image.mode
 
 
 def convert_to_array(image: Image, channels: int) -> NDArray[np.uint8]:
     """Return an RGB image as [channels, H, W]; one channel is its luma, which keeps gray values."""
-    return np.atleast_3d(np.array(image.convert("L") if channels == 1 else image)).transpose(
-        2, 0, 1
-    )
+    pixels = np.array(image.convert("L") if channels == 1 else image)
+    return np.atleast_3d(pixels).transpose(2, 0, 1)
 
 
 def read_images(
@@ -168,6 +149,13 @@ def read_images(
         return torch.from_numpy(np.load(require_regular_file(cache_file), mmap_mode="c"))
 
 
+def _compute_cache_key(files: Sequence[Path], resize: Fit) -> str:
+    """Hash the files' paths, sizes and modification times, and the resize function's name."""
+    stats = ((file.absolute(), file.stat()) for file in files)
+    listing = "\n".join(f"{file} {stat.st_size} {stat.st_mtime_ns}" for file, stat in stats)
+    return sha256(f"{resize.__name__}\n{listing}".encode()).hexdigest()[:16]
+
+
 def _decode_blocks(
     dataset_name: str,
     files: Sequence[Path],
@@ -178,13 +166,7 @@ def _decode_blocks(
 ) -> Iterator[NDArray[np.uint8]]:
     """Decode and resize image files in parallel threads; yield them in blocks of `_BLOCK_SIZE`.
 
-    Args:
-        dataset_name: Name of the dataset, for messages.
-        files: Paths of the images.
-        size: Height and width in pixels; None keeps the size of the files, which must be equal.
-        resize: The function that resizes an image to a square.
-        shape: The shape of all images, [n, channels, height, width].
-        background: RGB color behind transparent pixels; None rejects images that have any.
+    `shape` is that of all images, [n, channels, height, width]; see `read_images` for the rest.
     """
 
     def decode_file(row: int, pixels: NDArray[np.uint8]) -> str:
@@ -218,13 +200,6 @@ def _decode_blocks(
             modes.count("CMYK"),
             files[modes.index("CMYK")],
         )
-
-
-def _compute_cache_key(files: Sequence[Path], resize: Fit) -> str:
-    """Hash the files' paths, sizes and modification times, and the resize function's name."""
-    stats = ((file.absolute(), file.stat()) for file in files)
-    listing = "\n".join(f"{file} {stat.st_size} {stat.st_mtime_ns}" for file, stat in stats)
-    return sha256(f"{resize.__name__}\n{listing}".encode()).hexdigest()[:16]
 
 
 @dataclass(frozen=True, eq=False)
@@ -280,6 +255,5 @@ class ImageFiles:
         scaling = self.scaling
         if scaling is None:
             return batch
-        return batch._replace(
-            x=standardize_uint8_images(batch.x.numpy(), scaling.mean, scaling.std)
-        )
+        x = standardize_uint8_images(batch.x.numpy(), scaling.mean, scaling.std)
+        return batch._replace(x=x)

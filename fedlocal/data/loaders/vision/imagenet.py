@@ -100,17 +100,7 @@ def _load_imagenet_folder(
     stream: bool,
     workers: int,
 ) -> Dataset:
-    """Load an ImageNet-style folder as uint8 images, with its validation set as the test set.
-
-    Args:
-        dataset_name: Name of the dataset.
-        root: The folder that contains train/ and val/.
-        size: Height and width to which the images are resized and center-cropped.
-        cache: Folder that caches the decoded images for later runs; None for no cache.
-        normalize: A preset name, or a mean and std; None uses those of ImageNet.
-        stream: Whether the images stay on disk, and are decoded whenever a batch needs them.
-        workers: Number of processes that decode streamed images.
-    """
+    """Load an ImageNet-style folder as uint8 images, with its validation set as the test set."""
     root = Path(root).expanduser()
     if size < 1:
         raise ValueError(f"dataset {dataset_name}: size must be >= 1, got {size}")
@@ -122,13 +112,19 @@ def _load_imagenet_folder(
     else:
         val = _list_class_images(dataset_name, root / "val")
     parts: list[Tensor] = []
+    index = {wnid: i for i, wnid in enumerate(classes)}
     for images in (train, val):
+        for file, wnid in images:
+            if wnid not in index:
+                raise ValueError(
+                    f"dataset {dataset_name}: {file} belongs to the class {wnid}, which train/"
+                    " does not have"
+                )
         files = [file for file, _ in images]
-        y = _encode_labels(dataset_name, classes, images)
+        y = torch.from_numpy(np.array([index[wnid] for _, wnid in images], dtype=np.int64))
         if stream:
-            x = ImageFiles([*map(str, files)], y.numpy(), size, crop).open_stream(
-                dataset_name, workers
-            )
+            on_disk = ImageFiles([*map(str, files)], y.numpy(), size, crop)
+            x = on_disk.open_stream(dataset_name, workers)
         else:
             x = read_images(dataset_name, files, size, crop, cache)
         parts += [x, y]
@@ -144,11 +140,7 @@ def _load_imagenet_folder(
 
 
 def _list_class_images(dataset_name: str, folder: Path) -> list[tuple[Path, str]]:
-    """Return (file, WordNet id) for every image at any depth in a folder's class subfolders.
-
-    A missing folder, or one without images, raises FileNotFoundError. `dataset_name` is the
-    dataset's name, for error messages.
-    """
+    """Return (file, WordNet id) for every image at any depth in a folder's class subfolders."""
     if not folder.is_dir():
         raise FileNotFoundError(
             f"dataset {dataset_name}: no folder {folder}; it should hold one subfolder of images"
@@ -178,8 +170,6 @@ def _read_val_annotations(dataset_name: str, folder: Path) -> list[tuple[Path, s
     """Return (file, WordNet id) for each line of Tiny ImageNet's val_annotations.txt.
 
     A line has the name of a file in val/images, its WordNet id and a bounding box.
-
-    `dataset_name` is the dataset's name, for error messages.
     """
     lines = read_text(folder / _ANNOTATIONS_FILE).splitlines()
     fields = [line.split("\t") for line in lines if line.strip()]
@@ -192,19 +182,3 @@ def _read_val_annotations(dataset_name: str, folder: Path) -> list[tuple[Path, s
         (require_file(folder / "images" / file, dataset_name, "an image"), wnid)
         for file, wnid, *_ in fields
     ]
-
-
-def _encode_labels(dataset_name: str, classes: list[str], images: list[tuple[Path, str]]) -> Tensor:
-    """Return the index in `classes` of each (file, WordNet id) pair in `images`.
-
-    `classes` lists the WordNet ids of the training set, and any other id raises ValueError.
-    `dataset_name` is the dataset's name, for error messages.
-    """
-    index = {wnid: i for i, wnid in enumerate(classes)}
-    unknown = next((pair for pair in images if pair[1] not in index), None)
-    if unknown is not None:
-        raise ValueError(
-            f"dataset {dataset_name}: {unknown[0]} belongs to the class {unknown[1]}, which train/"
-            " does not have"
-        )
-    return torch.from_numpy(np.array([index[wnid] for _, wnid in images], dtype=np.int64))

@@ -97,10 +97,7 @@ def _standardize_any_range(data: Dataset, inputs_by_split: Sequence[Tensor]) -> 
 
     Unlike the other scalings, `normalize="standard"` does not depend on the range of the inputs, so
     a recipe can apply it to any data. Inputs that are not images stay unchanged, with a warning.
-
-    Args:
-        data: The dataset.
-        inputs_by_split: The input tensors of the dataset's splits, with the training inputs first.
+    The training inputs come first in `inputs_by_split`.
     """
     if data.x_train.dim() not in (3, 4) or not data.x_train.numel():
         log.warning("dataset.normalize has no effect: the inputs of %s are not images", data.name)
@@ -167,11 +164,7 @@ def _parse_normalize_setting(normalize: object) -> Pixels | None:
 
 
 def _parse_channel_values(key: str, setting: object) -> tuple[float, ...]:
-    """Convert a number, or a list with one number per image channel, to a tuple of floats.
-
-    An empty list, or a value that is not a finite number, raises ValueError. `key` is "mean" or
-    "std", for that message.
-    """
+    """Convert the mean or std, a number or a list with one per channel, to a tuple of floats."""
     values = [*setting] if isinstance(setting, Sequence) else [setting]
     numbers = [float(v) for v in values if isinstance(v, Real) and not isinstance(v, bool)]
     if not values or len(numbers) < len(values) or not all(map(isfinite, numbers)):

@@ -228,8 +228,16 @@ def _load_idx_arrays(
     names = [f"{p}-{kind}-ubyte" for p in prefixes for kind in ("images-idx3", "labels-idx1")]
     with lock_downloads(root, download):
         if download and any(_find_idx_file(folder, file) is None for file in names):
-            download_with_torchvision(torchvision_class, root, dataset_name, **(options or {}))
-        arrays = [read_idx(_require_idx_file(folder, file, dataset_name)) for file in names]
+            _download_with_torchvision(torchvision_class, root, dataset_name, **(options or {}))
+        arrays = []
+        for file in names:
+            path = _find_idx_file(folder, file)
+            if path is None:
+                raise FileNotFoundError(
+                    f"dataset {dataset_name}: no {file} (or .gz) in {folder}; put the four idx"
+                    " files there (gz or not), or set dataset.download=true"
+                )
+            arrays.append(_read_idx(path))
     parts: _TrainTestArrays = []
     for images, labels in zip(arrays[::2], arrays[1::2], strict=True):
         if images.ndim != 3 or labels.ndim != 1:
@@ -248,18 +256,29 @@ def _find_idx_file(folder: Path, file: str) -> Path | None:
     return next((path for path in candidates if path.is_file()), None)
 
 
-def _require_idx_file(folder: Path, file: str, dataset_name: str) -> Path:
-    """Return the path of an MNIST-style IDX file, plain or gzipped, or raise FileNotFoundError.
+def _read_idx(path: Path) -> NDArray[np.uint8]:
+    """Read one file of unsigned bytes in MNIST's idx format, gzipped or not.
 
-    `dataset_name` is the dataset's name, for error messages.
+    The format: two zero bytes, a type byte (8 = unsigned byte), the number of dimensions, then each
+    dimension as a big-endian 32-bit integer, then the values, last dimension fastest.
+    Source: LeCun, Cortes, Burges. The MNIST database. http://yann.lecun.com/exdb/mnist/
+
+    Raises:
+        ValueError: Another type than unsigned bytes, or a length that disagrees with the header.
     """
-    path = _find_idx_file(folder, file)
-    if path is None:
-        raise FileNotFoundError(
-            f"dataset {dataset_name}: no {file} (or .gz) in {folder}; put the four idx files there "
-            "(gz or not), or set dataset.download=true"
+    data = read_decompressed_bytes(path)
+    if len(data) < 4 or data[:3] != b"\x00\x00\x08":
+        raise ValueError(f"{path}: not an idx file of unsigned bytes (begins {data[:4].hex()})")
+    offset = 4 + 4 * data[3]
+    shape = tuple(int(size) for size in np.frombuffer(data[4:offset], dtype=">u4"))
+    values = np.frombuffer(data[offset:], dtype=np.uint8)
+    if len(shape) != data[3] or len(values) != math.prod(shape):
+        raise ValueError(
+            f"{path}: the header promises {list(shape)} values but {len(values)} follow; "
+            "is the file cut off?"
         )
-    return path
+    with wrap_parse_errors(path, "an idx file of images or labels"):
+        return values.reshape(shape)
 
 
 def cifar10(
@@ -370,7 +389,7 @@ def _open_torchvision_dataset(
         # what those store in a dtype. https://github.com/numpy/numpy/pull/31177
         warnings.filterwarnings("ignore", message=r"dtype\(\): align should be passed")
         if download:
-            return download_with_torchvision(class_name, root, dataset_name, **split_options)
+            return _download_with_torchvision(class_name, root, dataset_name, **split_options)
         try:
             return getattr(datasets, class_name)(str(root), **split_options)
         except RuntimeError as error:
@@ -378,31 +397,6 @@ def _open_torchvision_dataset(
                 f"dataset {dataset_name}: {root} should hold {expected_files}, complete and as"
                 " published (torchvision checks them); or set dataset.download=true"
             ) from error
-
-
-def read_idx(path: Path) -> NDArray[np.uint8]:
-    """Read one file of unsigned bytes in MNIST's idx format, gzipped or not.
-
-    The format: two zero bytes, a type byte (8 = unsigned byte), the number of dimensions, then each
-    dimension as a big-endian 32-bit integer, then the values, last dimension fastest.
-    Source: LeCun, Cortes, Burges. The MNIST database. http://yann.lecun.com/exdb/mnist/
-
-    Raises:
-        ValueError: Another type than unsigned bytes, or a length that disagrees with the header.
-    """
-    data = read_decompressed_bytes(path)
-    if len(data) < 4 or data[:3] != b"\x00\x00\x08":
-        raise ValueError(f"{path}: not an idx file of unsigned bytes (begins {data[:4].hex()})")
-    offset = 4 + 4 * data[3]
-    shape = tuple(int(size) for size in np.frombuffer(data[4:offset], dtype=">u4"))
-    values = np.frombuffer(data[offset:], dtype=np.uint8)
-    if len(shape) != data[3] or len(values) != math.prod(shape):
-        raise ValueError(
-            f"{path}: the header promises {list(shape)} values but {len(values)} follow; "
-            "is the file cut off?"
-        )
-    with wrap_parse_errors(path, "an idx file of images or labels"):
-        return values.reshape(shape)
 
 
 def lock_downloads(root: Path, may_download: bool) -> AbstractContextManager[object]:
@@ -414,17 +408,10 @@ def lock_downloads(root: Path, may_download: bool) -> AbstractContextManager[obj
     return FileLock(root / ".download.lock")
 
 
-def download_with_torchvision(class_name: str, root: Path, name: str, **options: str | bool) -> Any:
+def _download_with_torchvision(
+    class_name: str, root: Path, name: str, **options: str | bool
+) -> Any:
     """Let `torchvision.datasets.<class_name>` fetch, check and unpack its files into `root`.
-
-    Args:
-        class_name: Name of torchvision's class.
-        root: Its `root`.
-        name: The dataset's name, for the message.
-        options: Further arguments of the class, such as `split`.
-
-    Returns:
-        torchvision's dataset, read from `root`.
 
     Raises:
         OSError: The download failed, the checksum was wrong, or `root` cannot be written.
