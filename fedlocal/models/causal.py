@@ -23,7 +23,7 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-LORA_DEFAULTS = {"r": 8, "alpha": None, "targets": None, "dropout": 0.0}
+_LORA_DEFAULTS = {"r": 8, "alpha": None, "targets": None, "dropout": 0.0}
 
 
 class CausalLM(nn.Module):
@@ -94,11 +94,8 @@ def causal_lm(
         _check_causal(name, model)
         # peft would round the initial adapters to the dtype of their base layers.
         with nullcontext() if storage is None else upcast_parameters_on_use(storage, torch.float32):
-            model = (
-                model
-                if settings is None
-                else _add_lora_adapters(model, settings | {"revision": commit})
-            )
+            if settings is not None:
+                model = _add_lora_adapters(model, settings | {"revision": commit})
     if gradient_checkpointing:
         enable_gradient_checkpointing(model)
     return CausalLM(model, has_stored_base=settings is not None, commit=commit)
@@ -106,11 +103,11 @@ def causal_lm(
 
 def _parse_lora_settings(lora: Mapping[str, Any]) -> dict[str, Any]:
     """Validate the `model.lora` settings, and return the arguments of peft's `LoraConfig`."""
-    if not isinstance(lora, Mapping) or lora.keys() - LORA_DEFAULTS.keys():
+    if not isinstance(lora, Mapping) or lora.keys() - _LORA_DEFAULTS.keys():
         raise ValueError(
-            f"model.lora has the keys {', '.join(LORA_DEFAULTS)} or is null, got {lora!r}"
+            f"model.lora has the keys {', '.join(_LORA_DEFAULTS)} or is null, got {lora!r}"
         )
-    r, alpha, targets, dropout = (lora.get(key, default) for key, default in LORA_DEFAULTS.items())
+    r, alpha, targets, dropout = (lora.get(key, default) for key, default in _LORA_DEFAULTS.items())
     check_integer("model.lora.r", r, 1, "; model.lora=null trains everything")
     alpha = 2 * r if alpha is None else alpha
     check_number("model.lora.alpha", alpha, "; null is 2 r", above=0)
@@ -193,12 +190,6 @@ def _check_context_and_vocabulary(
     """Raise ValueError if the data exceed the model's context length or vocabulary.
 
     A much smaller vocabulary in the data suggests another tokenizer, and gives a warning.
-
-    Args:
-        model_name: The model's name, for messages.
-        model: The Transformers model.
-        sequence_length: The number of tokens in one example.
-        vocabulary_size: The size of the data's vocabulary.
     """
     positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
     if positions is not None and 0 < positions < sequence_length:
@@ -229,11 +220,8 @@ def _check_causal(model_name: str, model: Any) -> None:
     tokens = torch.tensor([[1, 1], [1, model.get_input_embeddings().num_embeddings // 2 + 1]])
     one, other = (CausalLM(model.eval())(row[None])[0, 0] for row in tokens)
     if (one - other).abs().max() > 1e-5 * one.abs().max():
-        raise ValueError(
-            _describe_non_causal(
-                model_name, "it attends to the later tokens that it should predict"
-            )
-        )
+        reason = "it attends to the later tokens that it should predict"
+        raise ValueError(_describe_non_causal(model_name, reason))
 
 
 def _describe_non_causal(name: str, reason: str) -> str:

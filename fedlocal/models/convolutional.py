@@ -1,14 +1,12 @@
 """Convolutional networks: small ones for images, ResNets with GroupNorm, and one for sentences.
 
-Residual networks for small images, with GroupNorm instead of BatchNorm.
+The first layer of these ResNets keeps the image size. That of torchvision's ResNet-18
+(`model=resnet18`) shrinks a 32x32 image to 8x8 before the first block.
 
     He, Zhang, Ren, Sun. Deep Residual Learning for Image Recognition. 2016.
     https://arxiv.org/abs/1512.03385
     Two groups per layer as in Reddi et al. Adaptive Federated Optimization. 2021.
     https://arxiv.org/abs/2003.00295
-
-The first layer keeps the image size. That of torchvision's ResNet-18 (`model=resnet18`) shrinks a
-32x32 image to 8x8 before the first block.
 """
 
 import math
@@ -167,7 +165,11 @@ def dropout_cnn(
         if isinstance(layer, nn.Conv2d | nn.Linear) and variant == "pfl":
             nn.init.xavier_uniform_(layer.weight)
         elif isinstance(layer, nn.Conv2d | nn.Linear) and variant == "reddi":
-            _init_keras_glorot_normal(layer)
+            # A truncated normal distribution with variance 2 / (fan in + fan out).
+            fans = layer.weight[0].numel() + layer.weight[:, 0].numel()
+            std = (2 / fans) ** 0.5 / _TRUNCATED_STD
+            nn.init.trunc_normal_(layer.weight, std=std, a=-2 * std, b=2 * std)
+            nn.init.zeros_(layer.get_parameter("bias"))
     return model
 
 
@@ -189,32 +191,16 @@ def vgg11_cifar(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
     layers = build_channel_unsqueeze_layers(input_shape)
     for stage in _VGG11_STAGES:
         for out_channels in stage:
-            layers += [_build_he_conv(channels, out_channels), nn.ReLU()]
+            conv = nn.Conv2d(channels, out_channels, 3, padding=1)
+            nn.init.kaiming_normal_(conv.weight, mode="fan_out", nonlinearity="relu")
+            nn.init.zeros_(conv.get_parameter("bias"))
+            layers += [conv, nn.ReLU()]
             channels = out_channels
         layers.append(nn.MaxPool2d(2))
     layers.append(nn.Flatten())
     for in_features in (channels * (height // 32) * (width // 32), 512):
         layers += [nn.Dropout(0.5), nn.Linear(in_features, 512), nn.ReLU()]
     return nn.Sequential(*layers, nn.Linear(512, num_outputs))
-
-
-def _build_he_conv(in_channels: int, out_channels: int) -> nn.Conv2d:
-    """Build a size-preserving 3x3 convolution with He-normal weights and zero bias."""
-    conv = nn.Conv2d(in_channels, out_channels, 3, padding=1)
-    nn.init.kaiming_normal_(conv.weight, mode="fan_out", nonlinearity="relu")
-    nn.init.zeros_(conv.get_parameter("bias"))
-    return conv
-
-
-def _init_keras_glorot_normal(layer: nn.Conv2d | nn.Linear) -> None:
-    """Initialize a layer in place with Keras's Glorot-normal weights and a zero bias.
-
-    The weights follow a truncated normal distribution with variance 2 / (fan in + fan out).
-    """
-    fans = layer.weight[0].numel() + layer.weight[:, 0].numel()
-    std = (2 / fans) ** 0.5 / _TRUNCATED_STD
-    nn.init.trunc_normal_(layer.weight, std=std, a=-2 * std, b=2 * std)
-    nn.init.zeros_(layer.get_parameter("bias"))
 
 
 def resnet20_gn(input_shape: Sequence[int], num_outputs: int, groups: int = 2) -> nn.Module:
@@ -319,8 +305,7 @@ def _build_resnet(
     shortcuts.
     """
     channels, _, _ = parse_image_shape(input_shape, name, min_side=8)
-    if groups < 1:
-        raise ValueError(f"model {name}: groups must be at least 1, got {groups}")
+    check_sizes_positive(name, {"groups": groups})
     layers = [
         *build_channel_unsqueeze_layers(input_shape),
         _build_conv(channels, widths[0], 3),
@@ -394,7 +379,16 @@ def text_cnn(
     parse_sequence_length(input_shape, "text_cnn", min_length=max(widths))
     model = TextCNN(num_outputs, num_tokens, embedding, filters, widths)
     if word_vectors is not None:
-        _load_word_vectors(word_vectors, model.words)
+        # The first two rows are for padding and unknown words.
+        _, vectors = read_word_vectors(word_vectors, limit=num_tokens - 2)
+        if vectors.shape != (num_tokens - 2, embedding):
+            raise ValueError(
+                f"model text_cnn: {word_vectors} has vectors {list(vectors.shape)} but"
+                f" {[num_tokens - 2, embedding]} are needed; give dataset.word_vectors the same"
+                " file and set model.embedding to the vectors' width"
+            )
+        with torch.no_grad():
+            model.words.weight[2:] = torch.from_numpy(vectors)
     return model
 
 
@@ -422,17 +416,3 @@ class TextCNN(nn.Module):
         channels = vectors.transpose(1, 2)
         pooled = [F.relu(conv(channels)).amax(-1) for conv in self.filters]
         return self.classes(torch.cat(pooled, dim=-1))
-
-
-def _load_word_vectors(path: str, embedding: nn.Embedding) -> None:
-    """Copy pretrained vectors into the embedding, after its rows for padding and unknown words."""
-    _, vectors = read_word_vectors(path, limit=embedding.num_embeddings - 2)
-    expected_shape = (embedding.num_embeddings - 2, embedding.embedding_dim)
-    if vectors.shape != expected_shape:
-        raise ValueError(
-            f"model text_cnn: {path} has vectors {list(vectors.shape)} but {list(expected_shape)}"
-            " are needed; give dataset.word_vectors the same file and set model.embedding to the"
-            " vectors' width"
-        )
-    with torch.no_grad():
-        embedding.weight[2:] = torch.from_numpy(vectors)

@@ -1,17 +1,11 @@
 """The image classifiers of torchvision and timm, adapted to a dataset's images.
 
-Fit a network of torchvision or timm to a dataset's images, and replace its BatchNorm.
+A forward pre-hook gives a network images of the size, channels and scale that it expects. The
+network thus keeps its class and its parameter names, and its weights load into the library's model.
 
-Give a library's network images of the size, channels and scale that it expects.
-
-A forward pre-hook converts the images, so the network keeps its class and its parameter names, and
-its weights load into the library's own model.
-
-Replace batch normalization with group normalization.
-
-The average of running means and variances of clients with different data fits no client, and
-strategies whose clients keep their own models cannot average them. A model with GroupNorm has no
-buffers and runs under every strategy.
+GroupNorm can replace BatchNorm. The average of running means and variances of clients with
+different data fits no client, and strategies whose clients keep their own models cannot average
+them. A model with GroupNorm has no buffers and runs under every strategy.
 """
 
 import math
@@ -83,35 +77,29 @@ def torchvision(
     >>> torchvision((1, 28, 28), 10, "squeezenet1_1")(torch.zeros(2, 1, 28, 28)).shape
     torch.Size([2, 10])
     """
-    adaptation = Adaptation(name, input_shape, norm, groups, image_size, scaling)
+    adaptation = _Adaptation(name, input_shape, norm, groups, image_size, scaling)
     architecture, weights = _resolve_architecture_and_weights(name)
     if not pretrained:
         if "." in name:
-            warn_of_ignored_pretrained_tag(name, architecture)
+            _warn_of_ignored_pretrained_tag(name, architecture)
         network, size = _build_untrained(architecture, num_outputs, image_size or _FIXED_SIZE)
         return adaptation.apply(network, size, None)
-    network = _load_pretrained(architecture, weights)
+    network = _load_pretrained(architecture, weights, num_outputs)
     inputs = weights.transforms()
-    _replace_head(network, num_outputs)
     (side,) = inputs.crop_size
     return adaptation.apply(network, (side, side), Pixels(tuple(inputs.mean), tuple(inputs.std)))
 
 
 def _resolve_architecture_and_weights(name: str) -> tuple[str, Any]:
-    """Split a name such as "resnet50.IMAGENET1K_V1" into its architecture and weights.
+    """Split a name such as "resnet50.IMAGENET1K_V1" into its architecture and its weights.
 
-    Returns:
-        The architecture's name, and the member of torchvision's `WeightsEnum` that the suffix
-        names; without a suffix, the default weights.
-
-    Raises:
-        ValueError: torchvision has no such architecture or weights.
+    A name without a suffix has the default weights. An unknown name raises ValueError.
     """
     from torchvision import models
 
     architecture, _, tag = name.lower().partition(".")
     if architecture not in (names := models.list_models(models)):
-        raise make_unknown_model_error(
+        raise _make_unknown_model_error(
             "torchvision", name, names, "torchvision.models.list_models()"
         )
     weights = models.get_model_weights(architecture).__members__
@@ -135,38 +123,29 @@ def _build_untrained(
     from torchvision.models import get_model
 
     if name.startswith(("vit_", "maxvit_")):
-        size = (
-            {"image_size": image_size}
-            if name.startswith("vit_")
-            else {"input_size": (image_size, image_size)}
-        )
-        with translate_model_load_errors(name, "choose another model.image_size"):
-            return get_model(name, num_classes=num_outputs, **size), (image_size, image_size)
+        size = (image_size, image_size)
+        options = {"image_size": image_size} if name.startswith("vit_") else {"input_size": size}
+        with _translate_model_load_errors(name, "choose another model.image_size"):
+            return get_model(name, num_classes=num_outputs, **options), size
     options = {"aux_logits": False, "init_weights": True} if name in _AUXILIARY_HEADS else {}
     return get_model(name, num_classes=num_outputs, **options), None
 
 
-def _load_pretrained(name: str, weights: Any) -> nn.Module:
-    """Load a torchvision network with pretrained weights, and remove its auxiliary heads."""
+def _load_pretrained(name: str, weights: Any, num_outputs: int) -> nn.Module:
+    """Load a pretrained torchvision network, with a new head and without auxiliary heads."""
     from torchvision.models import get_model
 
     folder = Path(torch.hub.get_dir(), "checkpoints")
     advice = f"check the connection, or download {weights.url} into {folder}"
-    with translate_model_load_errors(name, advice):
+    with _translate_model_load_errors(name, advice):
         network = get_model(name, weights=weights, progress=False)
     # torchvision loads these weights only into a network that has the auxiliary heads.
     if name in _AUXILIARY_HEADS:
-        for head in _AUXILIARY_HEADS[name]:
-            setattr(network, head, None)
+        for auxiliary_head in _AUXILIARY_HEADS[name]:
+            setattr(network, auxiliary_head, None)
         vars(network)["aux_logits"] = False
-    return network
 
-
-def _replace_head(network: nn.Module, num_outputs: int) -> None:
-    """Replace a network's last layer, in place, by a new layer with `num_outputs` outputs.
-
-    That layer is a 1x1 convolution in SqueezeNet, and linear in the other networks.
-    """
+    # The last layer is a 1x1 convolution in SqueezeNet, and linear in the other networks.
     *_, (path, head) = (
         (path, layer)
         for path, layer in network.named_modules()
@@ -176,6 +155,7 @@ def _replace_head(network: nn.Module, num_outputs: int) -> None:
         network.set_submodule(path, nn.Linear(head.in_features, num_outputs, head.bias is not None))
     else:
         network.set_submodule(path, nn.Conv2d(head.in_channels, num_outputs, 1))
+    return network
 
 
 def timm(
@@ -214,11 +194,11 @@ def timm(
     """
     if find_spec("timm") is None:
         raise ImportError(f"model {name} needs the package timm: uv pip install 'fedlocal[timm]'")
-    adaptation = Adaptation(name, input_shape, norm, groups, image_size, scaling)
+    adaptation = _Adaptation(name, input_shape, norm, groups, image_size, scaling)
     network = _create_network(name, num_outputs, pretrained, image_size)
     config = network.pretrained_cfg
     if not pretrained and (":" in name or "." in name):
-        warn_of_ignored_pretrained_tag(
+        _warn_of_ignored_pretrained_tag(
             name, config["architecture"] if ":" in name else name.split(".")[0]
         )
     if pretrained and config.get("num_classes") == num_outputs:
@@ -235,7 +215,7 @@ def _create_network(name: str, num_outputs: int, pretrained: bool, image_size: i
     from timm import create_model
 
     def create(advice: str, **size: Any) -> Any:
-        with translate_model_load_errors(name, advice):
+        with _translate_model_load_errors(name, advice):
             return create_model(name, pretrained, num_classes=num_outputs, **size)
 
     if ":" not in name:
@@ -274,7 +254,7 @@ def _get_pretrained_config(name: str, pretrained: bool) -> Any:
 
     names = [*models.list_models(), *models.list_models(include_tags=True)]
     if not models.is_model(name) or ("." in name and name not in names):
-        raise make_unknown_model_error(
+        raise _make_unknown_model_error(
             "timm", name, sorted({*names}), "timm.list_models(include_tags=True)"
         )
     config = models.get_pretrained_cfg(name) or models.PretrainedCfg()
@@ -287,7 +267,7 @@ def _get_pretrained_config(name: str, pretrained: bool) -> Any:
 
 
 @dataclass(frozen=True)
-class Adaptation:
+class _Adaptation:
     """Settings that adapt a torchvision or timm network to a dataset's images.
 
     Attributes:
@@ -338,28 +318,24 @@ class Adaptation:
             ValueError: The network cannot process images of the resulting size.
         """
         if self.norm == "group":
-            self._replace_batch_norm(network, is_pretrained=expected is not None)
+            if not any(isinstance(m, nn.BatchNorm1d | nn.BatchNorm2d) for m in network.modules()):
+                log.warning("model.norm=group has no effect: %s has no BatchNorm", self.name)
+            elif expected is not None:
+                log.warning(
+                    "model.norm=group discards the BatchNorm statistics that the pretrained weights"
+                    " of %s rely on; to keep them fixed, use model.norm=batch model.buffers=frozen",
+                    self.name,
+                )
+            batch_norm_to_group_norm(network, self.groups)
         if self.image_size is not None:
             size = (self.image_size, self.image_size)
         if size is not None or tuple(self.input_shape[:-2]) != (3,):
-            scaling = self.scaling
-            dataset_scaling = (
-                None if scaling is None else Pixels(tuple(scaling["mean"]), tuple(scaling["std"]))
-            )
-            ImageInput(size, dataset_scaling, expected).attach(network)
+            given = None
+            if self.scaling is not None:
+                given = Pixels(tuple(self.scaling["mean"]), tuple(self.scaling["std"]))
+            ImageInput(size, given, expected).attach(network)
         self._check_size(network, size or self.input_shape[-2:])
         return network
-
-    def _replace_batch_norm(self, network: nn.Module, is_pretrained: bool) -> None:
-        if not any(isinstance(one, nn.BatchNorm1d | nn.BatchNorm2d) for one in network.modules()):
-            log.warning("model.norm=group has no effect: %s has no BatchNorm", self.name)
-        elif is_pretrained:
-            log.warning(
-                "model.norm=group discards the BatchNorm statistics that the pretrained weights of"
-                " %s rely on; to keep them fixed, use model.norm=batch model.buffers=frozen",
-                self.name,
-            )
-        batch_norm_to_group_norm(network, self.groups)
 
     @torch.no_grad()
     def _check_size(self, network: nn.Module, size: Sequence[int]) -> None:
@@ -390,25 +366,18 @@ def _is_valid_mean_and_std(scaling: Mapping[str, Sequence[float]], channels: int
     return fits and len(scaling["mean"]) == len(scaling["std"]) and min(scaling["std"]) > 0
 
 
-def make_unknown_model_error(
+def _make_unknown_model_error(
     library: str, name: str, known_names: Sequence[str], list_models_call: str
 ) -> ValueError:
-    """Return the error for a model name that a library lacks, with the nearest known names.
-
-    `list_models_call` is the Python call that lists all names, which the message recommends.
-    """
+    """Return the error for a model name that a library lacks, with the nearest known names."""
     near = format_suggestions(get_close_matches(name.lower(), known_names, n=3))
     return ValueError(
         f"{library} has no model.name={name}{near}; {list_models_call} lists the names"
     )
 
 
-def warn_of_ignored_pretrained_tag(name: str, architecture: str) -> None:
-    """Warn that a model name specifies pretrained weights, but `model.pretrained` is false.
-
-    An example is the `name` "resnet18.a1_in1k", of which only the `architecture` "resnet18" is
-    used.
-    """
+def _warn_of_ignored_pretrained_tag(name: str, architecture: str) -> None:
+    """Warn that a name such as "resnet18.a1_in1k" has no effect beyond its `architecture`."""
     log.warning(
         "model.name=%s names pretrained weights, which are not loaded without"
         " model.pretrained=true; if that is intended, model.name=%s names only the architecture",
@@ -418,7 +387,7 @@ def warn_of_ignored_pretrained_tag(name: str, architecture: str) -> None:
 
 
 @contextmanager
-def translate_model_load_errors(model_name: str, advice: str) -> Iterator[None]:
+def _translate_model_load_errors(model_name: str, advice: str) -> Iterator[None]:
     """Turn an error in loading `model_name` into a one-line ValueError that ends in `advice`.
 
     Typical causes are a failed download or a damaged weights file. Out-of-memory errors propagate.
@@ -464,35 +433,26 @@ class ImageInput:
         (x,) = inputs
         x = (x.unsqueeze(1) if x.dim() == 3 else x).expand(-1, 3, -1, -1)
         if self.given is not None and self.expected is not None and self.given != self.expected:
-            x = _renormalize_images(x, self.given, self.expected)
+            # The statistics stay Python floats, which work with every device and dtype.
+            old = _list_rgb_statistics(self.given)
+            new = _list_rgb_statistics(self.expected)
+            channels = [
+                (channel * old_std + (old_mean - mean)) / std
+                for channel, (old_mean, old_std), (mean, std) in zip(
+                    x.unbind(1), old, new, strict=True
+                )
+            ]
+            x = torch.stack(channels, dim=1)
         if self.size is None or x.shape[2:] == self.size:
             return x
         shrinks = x.shape[2] > self.size[0] or x.shape[3] > self.size[1]
         return F.interpolate(x, self.size, mode="bilinear", antialias=shrinks)
 
 
-def _renormalize_images(x: Tensor, source_stats: Pixels, target_stats: Pixels) -> Tensor:
-    """Convert RGB images from the `source_stats` mean/std normalization to the `target_stats` one.
-
-    The statistics stay Python floats, which work with every device and dtype.
-    """
-    channels = [
-        (channel * old_std + (old_mean - mean)) / std
-        for channel, (old_mean, old_std), (mean, std) in zip(
-            x.unbind(1),
-            _list_rgb_statistics(source_stats),
-            _list_rgb_statistics(target_stats),
-            strict=True,
-        )
-    ]
-    return torch.stack(channels, dim=1)
-
-
 def _list_rgb_statistics(normalization: Pixels) -> list[tuple[float, float]]:
     """Return the normalization's (mean, std) for R, G and B; a grayscale pair is repeated."""
-    return [*zip(normalization.mean, normalization.std, strict=True)] * (
-        3 // len(normalization.mean)
-    )
+    pairs = [*zip(normalization.mean, normalization.std, strict=True)]
+    return pairs * (3 // len(pairs))
 
 
 def batch_norm_to_group_norm[Module: nn.Module](
@@ -522,29 +482,25 @@ def batch_norm_to_group_norm[Module: nn.Module](
     """
     if groups < 1:
         raise ValueError(f"groups must be at least 1, got {groups}")
-    if isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d):
-        return _convert_to_group_norm(module, groups)
-    for name, child in module.named_children():
-        setattr(module, name, batch_norm_to_group_norm(child, groups))
-    return module
+    if not isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d):
+        for name, child in module.named_children():
+            setattr(module, name, batch_norm_to_group_norm(child, groups))
+        return module
 
-
-def _convert_to_group_norm(norm: nn.BatchNorm1d | nn.BatchNorm2d, groups: int) -> nn.GroupNorm:
-    """Return a GroupNorm with gcd(groups, channels) groups that reuses a BatchNorm's parameters."""
-    channels = norm.num_features
+    channels = module.num_features
     groups = math.gcd(groups, channels)
-    if any(kind.__name__ == "BatchNormAct2d" for kind in type(norm).__mro__):
+    if any(kind.__name__ == "BatchNormAct2d" for kind in type(module).__mro__):
         # timm fuses dropout and the activation into its subclass of BatchNorm2d.
         from timm.layers.norm_act import GroupNormAct
 
-        new = GroupNormAct(channels, groups, norm.eps, norm.affine)
+        new = GroupNormAct(channels, groups, module.eps, module.affine)
         for part in ("drop", "act"):
-            setattr(new, part, getattr(norm, part))
+            setattr(new, part, getattr(module, part))
     else:
-        new = nn.GroupNorm(groups, channels, norm.eps, norm.affine)
-    if norm.affine:
+        new = nn.GroupNorm(groups, channels, module.eps, module.affine)
+    if module.affine:
         # The same parameters and not copies, which keeps device, dtype and requires_grad.
-        new.weight = norm.weight
-        new.bias = norm.bias
-    new.training = norm.training
+        new.weight = module.weight
+        new.bias = module.bias
+    new.training = module.training
     return new

@@ -1,23 +1,17 @@
 """Models of token sequences: recurrent networks, a small transformer, and GPT.
 
+The recurrent layers and the attention of `char_transformer` are plain tensor operations.
 `torch.nn.GRU` and `torch.nn.LSTM` are fused kernels on a GPU, which `torch.vmap` cannot run with
-separate weights per client.
+separate weights per client, and fused attention does not support `torch.vmap` on every device. The
+causal mask is created in the forward pass, so there are no buffers.
 
-A small causal transformer over token indices, built from plain tensor operations.
+`gpt` has the layers and initial weights of GPT-2, but GELU is exact. No model here has dropout.
 
     Vaswani et al. Attention Is All You Need. 2017. https://arxiv.org/abs/1706.03762
-    Layer normalization before each part, as in GPT-2: Radford et al. 2019.
-
-Fused attention kernels do not support `torch.vmap` on every device, so attention is written out.
-The causal mask is created in the forward pass, so the model has no buffers. There is no dropout.
-
-GPT: a causal transformer that predicts the next token at every position.
-
-    Radford et al. Language Models are Unsupervised Multitask Learners. 2019.
+    GPT-2, with layer normalization before each part: Radford et al. Language Models are
+    Unsupervised Multitask Learners. 2019.
     Chen et al. Training Deep Nets with Sublinear Memory Cost. 2016.
     https://arxiv.org/abs/1604.06174
-
-Layers and initial weights are those of GPT-2, but GELU is exact and there is no dropout.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,7 +27,7 @@ from fedlocal.models.shapes import check_sizes_positive, parse_sequence_length
 from fedlocal.utils.machine.device import check_model_fits_in_memory
 
 # Layers, heads and width. With GPT-2's 50,257 tokens and 1,024 positions the last has 124 M.
-PRESETS = {"tiny": (4, 4, 128), "mini": (6, 6, 384), "gpt2": (12, 12, 768)}
+_PRESETS = {"tiny": (4, 4, 128), "mini": (6, 6, 384), "gpt2": (12, 12, 768)}
 
 
 def char_gru(
@@ -287,13 +281,7 @@ class CausalAttention(nn.Module):
 def causal_attention(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
     """Compute scaled dot-product attention in which no position attends to later positions.
 
-    Args:
-        query: Queries, [batch, heads, length, d].
-        key: Keys, same shape.
-        value: Values, same shape.
-
-    Returns:
-        Outputs, same shape.
+    The arguments and the result are [batch, heads, length, d].
     """
     length, width = query.shape[-2:]
     scores = query @ key.transpose(-2, -1) / width**0.5
@@ -339,9 +327,9 @@ def gpt(
     torch.Size([2, 8, 65])
     """
     length = parse_sequence_length(input_shape, "gpt")
-    if preset not in PRESETS:
-        raise ValueError(f"model gpt: preset must be one of {', '.join(PRESETS)}, got {preset!r}")
-    pairs = zip((layers, heads, width, context), (*PRESETS[preset], length), strict=True)
+    if preset not in _PRESETS:
+        raise ValueError(f"model gpt: preset must be one of {', '.join(_PRESETS)}, got {preset!r}")
+    pairs = zip((layers, heads, width, context), (*_PRESETS[preset], length), strict=True)
     layers, heads, width, context = (default if size is None else size for size, default in pairs)
     check_sizes_positive(
         "gpt", {"layers": layers, "heads": heads, "width": width, "context": context}

@@ -44,16 +44,7 @@ def build_channel_unsqueeze_layers(input_shape: Sequence[int]) -> list[nn.Module
 
 
 def parse_sequence_length(input_shape: Sequence[int], model_name: str, min_length: int = 1) -> int:
-    """Validate the input shape, and return the number of tokens in one example.
-
-    Args:
-        input_shape: Shape of one example.
-        model_name: The model's name, for the message.
-        min_length: Smallest number of tokens of the model's input.
-
-    Raises:
-        ValueError: Not a sequence of tokens, or too short a sequence.
-    """
+    """Return the number of tokens in one example; raise ValueError unless the shape fits."""
     if len(input_shape) != 1:
         raise ValueError(
             f"model {model_name} needs sequences of token indices [length] but an example has shape"
