@@ -61,7 +61,7 @@ PROGRAMS = {
     "flower-superexec": "ClientApps",
     "flwr-clientapp": "ClientApps",
     "allow.launcher": "ClientApps",
-    "worker_process": "workers",
+    "flower.node.worker": "workers",
 }
 KINDS = [*dict.fromkeys(PROGRAMS.values()), "others"]
 NODES = ("any", "rules")

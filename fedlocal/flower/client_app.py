@@ -61,10 +61,8 @@ def _handle_message(kind: str, message: Message, context: Context) -> Message:
     try:
         request = build_node_request(kind, message, context)
     except Refused as error:
-        return Message(
-            add_site_name_and_version(encode_refusal(REQUEST_FAILED, str(error)), site.name),
-            reply_to=message,
-        )
+        refusal = encode_refusal(REQUEST_FAILED, str(error))
+        return Message(add_site_name_and_version(refusal, site.name), reply_to=message)
     # The worker reports on the node's data and on the models that it has written.
     with echo_worker_log(folder), collect_warnings() as collected:
         content, stored_records = call_in_worker(

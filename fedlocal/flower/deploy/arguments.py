@@ -17,42 +17,6 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
 
     The result's attribute `command` names the subcommand.
     """
-    return _build_parser().parse_args(arguments)
-
-
-class _SubcommandParser(argparse.ArgumentParser):
-    """Subcommand parser that accepts KEY=VALUE overrides both before and after its flags."""
-
-    def parse_known_args(self, *args: Any, **kwargs: Any) -> Any:
-        options, rest = super().parse_known_args(*args, **kwargs)
-        if "overrides" not in options or any(word.startswith("-") for word in rest):
-            return options, rest
-        options.overrides += rest
-        return options, []
-
-
-def _parse_setting(text: str) -> tuple[str, ConfigValue]:
-    """Parse KEY=VALUE, with the value as a bool, int, float or string."""
-    key, equals, value = text.partition("=")
-    if not equals:
-        raise argparse.ArgumentTypeError(f"{text!r} is not KEY=VALUE")
-    if value in ("true", "false"):
-        return key, value == "true"
-    for kind in (int, float):
-        try:
-            return key, kind(value)
-        except ValueError:
-            continue
-    return key, value
-
-
-def _parse_port(text: str) -> int:
-    if not text.isdigit() or not 1 <= int(text) <= 65535:
-        raise argparse.ArgumentTypeError(f"a port must be 1 to 65535, got {text}")
-    return int(text)
-
-
-def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="fedlocal-deploy",
         description="Run federated learning on your own machines, with TLS and authentication.",
@@ -209,7 +173,39 @@ def _build_parser() -> argparse.ArgumentParser:
         action="store_true",
         help="skip the checks of TLS and authentication, for programs started with --insecure",
     )
-    return parser
+    return parser.parse_args(arguments)
+
+
+class _SubcommandParser(argparse.ArgumentParser):
+    """Subcommand parser that accepts KEY=VALUE overrides both before and after its flags."""
+
+    def parse_known_args(self, *args: Any, **kwargs: Any) -> Any:
+        options, rest = super().parse_known_args(*args, **kwargs)
+        if "overrides" not in options or any(word.startswith("-") for word in rest):
+            return options, rest
+        options.overrides += rest
+        return options, []
+
+
+def _parse_setting(text: str) -> tuple[str, ConfigValue]:
+    """Parse KEY=VALUE, with the value as a bool, int, float or string."""
+    key, equals, value = text.partition("=")
+    if not equals:
+        raise argparse.ArgumentTypeError(f"{text!r} is not KEY=VALUE")
+    if value in ("true", "false"):
+        return key, value == "true"
+    for kind in (int, float):
+        try:
+            return key, kind(value)
+        except ValueError:
+            continue
+    return key, value
+
+
+def _parse_port(text: str) -> int:
+    if not text.isdigit() or not 1 <= int(text) <= 65535:
+        raise argparse.ArgumentTypeError(f"a port must be 1 to 65535, got {text}")
+    return int(text)
 
 
 def _add_demo_command(commands: Any) -> None:

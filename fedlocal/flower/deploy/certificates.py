@@ -49,10 +49,7 @@ def issue_server_certificate(
 ) -> Credentials:
     """Return a server certificate with a new key.
 
-    Args:
-        authority: Authority that signs it.
-        hosts: Names and IP addresses of the server; the loopback names are always added.
-        days: Validity in days, at most that of the authority.
+    The loopback names are always added to the server's `hosts`.
 
     Raises:
         ValueError: An invalid host name or IP address, or a validity out of range.

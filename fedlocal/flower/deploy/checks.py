@@ -1,4 +1,7 @@
-"""Check a deployment's files; each check returns a description or raises an error with a fix."""
+"""Check a deployment's files, and the connection to its SuperLink.
+
+Each check returns a line for the report of `fedlocal-deploy doctor`, or raises an error with a fix.
+"""
 
 import json
 import os
@@ -61,11 +64,7 @@ def check_ca_certificate(path: Path) -> str:
 
 
 def check_server_certificate(folder: Path) -> str:
-    """Check that the server's certificate is valid, signed by the authority, and fits its key.
-
-    Returns:
-        A line with its hosts and expiry date, for the report of `fedlocal-deploy doctor`.
-    """
+    """Check that the server's certificate is valid, signed by the authority, and fits its key."""
     file = folder / folders.SERVER_CERT
     certificate = folders.load_certificate(file)
     until = _check_certificate_dates(
@@ -88,11 +87,7 @@ def check_server_certificate(folder: Path) -> str:
 
 
 def check_public_keys(folder: Path) -> str:
-    """Check that the SuperLink's folder has public keys of nodes, all ECDSA and distinct.
-
-    Returns:
-        A line with the number of nodes, for the report of `fedlocal-deploy doctor`.
-    """
+    """Check that the SuperLink's folder has public keys of nodes, all ECDSA and distinct."""
     files = folders.list_public_key_files(folder)
     if not files:
         raise ValueError(
@@ -133,11 +128,7 @@ def check_partition_id(config: Mapping[str, ConfigValue]) -> str:
 
 
 def check_config_key_spelling(config: Mapping[str, ConfigValue]) -> str:
-    """Raise ValueError if a key of the node config looks like a misspelling of a known key.
-
-    Returns:
-        A status line that lists any other unknown keys, which a user's app may read.
-    """
+    """Check the node config for misspelled keys; list other unknown ones, which apps may read."""
     custom_keys = sorted(config.keys() - KEYS)
     for key in custom_keys:
         if suggestion := did_you_mean(key, KEYS):
@@ -160,11 +151,7 @@ def check_unique_partitions(nodes: Sequence[NodeSettings]) -> str:
 
 
 def check_certificate_host(folder: Path, node: NodeSettings) -> str:
-    """Check that the server certificate in `folder` covers the host to which a node connects.
-
-    Returns:
-        A status line for the report of `fedlocal-deploy doctor`.
-    """
+    """Check that the server certificate in `folder` covers the host to which a node connects."""
     host, _ = split_address(node.superlink)
     hosts = certificates.list_hosts(folders.load_certificate(folder / folders.SERVER_CERT))
     if host not in hosts:
@@ -180,10 +167,7 @@ def check_local_data(
 ) -> str:
     """Check that the site's local data can be read, and return a summary of them.
 
-    Args:
-        config: The node's configuration, whose entry `data` is the path of the data.
-        has_pinned_preprocessing: Whether the site prescribes a table preprocessing file
-            (`allow.preparation`), which rules out data that come from a Python function.
+    A site with a pinned preprocessing file (`allow.preparation`) cannot load them by a function.
     """
     if "data" not in config:
         return (
@@ -239,11 +223,8 @@ def query_superlink(host: str, port: int, ca: Path | None, timeout: float = 5.0)
 
     The request goes through the same HTTP proxy, if any, that a node would use.
 
-    Args:
-        host: The SuperLink's host name or IP address.
-        port: The SuperLink's port.
-        ca: The CA certificate with which to verify the SuperLink; None for no TLS.
-        timeout: Seconds allowed for each network operation, such as connecting or reading.
+    `ca` is the CA certificate with which to verify the SuperLink; None for no TLS. `timeout` limits
+    each network operation, in seconds.
 
     Raises:
         OSError: No answer, or ssl.SSLError: a certificate of another authority.
@@ -289,12 +270,6 @@ def check_port_usable_by_superlink(listen_port: int, ca: Path | None) -> str:
     """Check that a local port is either free or used by this deployment's SuperLink.
 
     `ca` is the CA certificate with which to verify the SuperLink; None for no TLS.
-
-    Returns:
-        A line that says which of the two is the case.
-
-    Raises:
-        ValueError: Another program uses the port.
     """
     try:
         with socket.create_server(("127.0.0.1", listen_port)):
@@ -316,12 +291,6 @@ def check_reachable(superlink_address: str, is_encrypted: bool = True) -> str:
 
     If an HTTP proxy applies, only the proxy is tested. `is_encrypted` selects between the proxy
     settings for HTTPS and HTTP.
-
-    Returns:
-        A description of the address that was reached.
-
-    Raises:
-        ValueError: The connection failed; the message suggests a fix.
     """
     host, port_number = split_address(superlink_address)
     proxy = getproxies().get("https" if is_encrypted else "http") or getproxies().get("all")
@@ -346,14 +315,7 @@ def check_reachable(superlink_address: str, is_encrypted: bool = True) -> str:
 
 
 def _check_proxy_reachable(proxy: str) -> str:
-    """Open and close a test connection to the HTTP proxy at this URL.
-
-    Returns:
-        The proxy's HOST:PORT, without the user name and the password.
-
-    Raises:
-        ValueError: The URL is invalid, or the proxy cannot be reached.
-    """
+    """Connect to the HTTP proxy at this URL; return its HOST:PORT, without user and password."""
     try:
         url = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
         host = url.hostname or ""
@@ -393,10 +355,7 @@ def fetch_superlink_info(superlink_address: str, ca: Path | None) -> SuperLinkIn
 
 
 def check_same_software(info: SuperLinkInfo) -> str:
-    """Check that this machine and the SuperLink have the same Python and package versions.
-
-    Return a line with the versions if they match, and raise ValueError otherwise.
-    """
+    """Check that this machine and the SuperLink have the same Python and package versions."""
     local = get_software_versions()
     differences = [
         f"{name} {local[name]} here and {info.software.get(name)} there"
@@ -413,11 +372,7 @@ def check_same_software(info: SuperLinkInfo) -> str:
 
 
 def check_clock_skew(info: SuperLinkInfo) -> str:
-    """Check that this machine's clock is close to the SuperLink's; return the offset as text.
-
-    Raises:
-        ValueError: The offset is so large that Flower may reject the node's signed requests.
-    """
+    """Check that this machine's clock is so close to the SuperLink's that Flower accepts it."""
     ahead = time.time() - info.time
     text = f"{abs(ahead):.1f} s {'ahead of' if ahead > 0 else 'behind'} the SuperLink's"
     if not -BEHIND_SECONDS < ahead < AHEAD_SECONDS:

@@ -11,7 +11,7 @@ from time import monotonic
 
 from fedlocal.flower.deploy import checks, folders, membership
 from fedlocal.flower.deploy import superlink_and_supernode as programs
-from fedlocal.flower.deploy.allow.rules import NO_RULES, load_site_allowlist
+from fedlocal.flower.deploy.allow.rules import NO_RULES, compute_app_hash, load_site_allowlist
 from fedlocal.flower.deploy.arguments import parse_arguments
 from fedlocal.flower.deploy.demo import run_demo
 from fedlocal.flower.deploy.describe import run_describe
@@ -36,11 +36,6 @@ from fedlocal.utils.text import escape_control_characters
 _STARTING_SECONDS = 30.0
 # On Windows, an app has another hash, and `doctor` finds no modes of files.
 _LINUX_COMMANDS = ("demo", "superlink", "supernode", "run", "hash", "doctor")
-_UNEXPECTED_EXIT_MESSAGE = (
-    "The program exited unexpectedly. `fedlocal-deploy doctor {folder}` looks for the reason."
-    " Code 2004 means that the node's key was revoked or never admitted, or that another running"
-    " node uses it; ask the coordinator."
-)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -117,8 +112,6 @@ def _renew_certificate(options: argparse.Namespace) -> int:
 
 def _print_app_hash(options: argparse.Namespace) -> int:
     """Run `fedlocal-deploy hash`: print the hash by which a site allows an app."""
-    from fedlocal.flower.deploy.allow.rules import compute_app_hash
-
     app: Path | None = options.app
     if app is not None and (not app.is_dir() or (app / folders.NODE_KEY).exists()):
         raise ValueError(
@@ -175,11 +168,16 @@ def _run_supernode(options: argparse.Namespace) -> int:
     """Run a SuperNode with the settings of node.toml and the flags; return the exit code."""
     folder: Path = options.folder
     settings = load_node_settings(folder)
-    config = {**settings.node_config, **_read_node_flags(options)}
-    config = {
-        **config,
-        **{k: v for k, v in get_default_node_folders(folder).items() if k not in config},
+    flags: dict[str, ConfigValue | None] = {
+        "partition-id": options.partition_id,
+        "num-partitions": options.num_partitions,
+        "data": options.data,
+        "state": options.state,
     }
+    given = {key: value for key, value in flags.items() if value is not None} | dict(options.set)
+    config = {**settings.node_config, **make_paths_absolute(given, Path.cwd())}
+    for key, default in get_default_node_folders(folder).items():
+        config.setdefault(key, default)
     checks.check_partition_id(config)
     settings = replace(
         settings, superlink=options.superlink or settings.superlink, node_config=config
@@ -221,11 +219,7 @@ def _run_doctor(options: argparse.Namespace) -> int:
 def _run_program(folder: Path, program: Program, helper: Program | None, dry_run: bool) -> int:
     """Print the command of a SuperLink or SuperNode, run it, and return its exit code.
 
-    Args:
-        folder: The machine's deployment folder, which the advice after a failure names.
-        program: The SuperLink or SuperNode to run.
-        helper: A second program to run with it, which registers the nodes' keys; or None.
-        dry_run: Whether to only print the commands, and return 0.
+    The `helper` runs with it, and registers the nodes' keys. A dry run only prints the commands.
     """
     for one in (program, helper):
         if one is not None:
@@ -234,23 +228,13 @@ def _run_program(folder: Path, program: Program, helper: Program | None, dry_run
         return 0
     code = supervise(program, helper)
     if code:
-        print(
-            escape_control_characters(_UNEXPECTED_EXIT_MESSAGE.format(folder=folder)),
-            file=sys.stderr,
+        advice = (
+            f"The program exited unexpectedly. `fedlocal-deploy doctor {folder}` looks for the"
+            " reason. Code 2004 means that the node's key was revoked or never admitted, or that"
+            " another running node uses it; ask the coordinator."
         )
+        print(escape_control_characters(advice), file=sys.stderr)
     return code
-
-
-def _read_node_flags(options: argparse.Namespace) -> dict[str, ConfigValue]:
-    """Return the node settings given by flags, which override the settings in the folder."""
-    flags: dict[str, ConfigValue | None] = {
-        "partition-id": options.partition_id,
-        "num-partitions": options.num_partitions,
-        "data": options.data,
-        "state": options.state,
-    }
-    set_flags = {key: value for key, value in flags.items() if value is not None}
-    return make_paths_absolute(set_flags | dict(options.set), Path.cwd())
 
 
 if __name__ == "__main__":

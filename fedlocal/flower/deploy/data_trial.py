@@ -33,12 +33,9 @@ def summarize_site_data(
 ) -> str:
     """Load a site's data and summarize them; raise ValueError or OSError if they are unusable.
 
-    Args:
-        data_source: Path of the site's data, or a loading function as FILE.py:NAME.
-        classes_path: Path of the file with all class names, or None.
-        preprocessing_path: Path of the table preprocessing file, or None.
-        has_pinned_preprocessing: Whether the site prescribes a table preprocessing file
-            (`allow.preparation`), which rules out a loading function.
+    `data_source` is a path, or a loading function as FILE.py:NAME. `classes_path` names the file
+    with all class names. A site with a pinned preprocessing file (`allow.preparation`) cannot use a
+    loading function.
     """
     if parse_function_path(data_source)[1]:
         if has_pinned_preprocessing:

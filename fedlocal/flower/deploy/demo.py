@@ -64,7 +64,13 @@ def run_demo(options: Namespace) -> int:
         print(escape_control_characters(f"site {site} holds {table}"))
     _print_command(f"cd {quote(str(folder))}")
     with open_shell(folder) as shell:
-        _write_shared_preprocessing(shell, tables, options.target if user_tables else "outcome")
+        # The sites agree on one preprocessing of their tables.
+        target = options.target if user_tables else "outcome"
+        flag = f" --target {quote(target)}" if target else ""
+        for site, table in tables.items():
+            shell.run_command(f"fedlocal-deploy describe {table}{flag} > {site}.json")
+        descriptions = " ".join(f"{site}.json" for site in SITES)
+        shell.run_command(f"fedlocal-deploy describe {descriptions} > columns.json")
         _create_demo_deployment(shell)
         _train_and_predict(shell, tables)
     print(
@@ -152,21 +158,6 @@ def open_shell(folder: Path) -> Iterator[Shell]:
             yield Shell(folder, cleanup, signals)
         finally:
             print("\nstopping the demo's processes", flush=True)
-
-
-def _write_shared_preprocessing(
-    shell: Shell, table_paths: Mapping[str, str], target: str | None
-) -> None:
-    """Compute each demo site's table statistics, and merge them into a shared preprocessing file.
-
-    The file is columns.json. `table_paths` maps site names to shell-quoted paths, and `target` is
-    the column to predict (None infers it).
-    """
-    flag = f" --target {quote(target)}" if target else ""
-    for site, table in table_paths.items():
-        shell.run_command(f"fedlocal-deploy describe {table}{flag} > {site}.json")
-    descriptions = " ".join(f"{site}.json" for site in SITES)
-    shell.run_command(f"fedlocal-deploy describe {descriptions} > columns.json")
 
 
 def _create_demo_deployment(shell: Shell) -> None:

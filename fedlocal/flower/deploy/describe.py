@@ -124,7 +124,6 @@ def _compute_or_merge_table_stats(options: argparse.Namespace) -> tuple[str, lis
     """
     # Only this command needs torch.
     from fedlocal.data.tables.machines import description, joining
-    from fedlocal.data.tables.machines import joining as comparison
 
     files: list[Path] = options.files
     values = {name: getattr(options, name) for name in (*COMMON_OPTIONS, *SINGLE_TABLE_OPTIONS)}
@@ -138,7 +137,7 @@ def _compute_or_merge_table_stats(options: argparse.Namespace) -> tuple[str, lis
         merged = joining.build_shared_preprocessing(descriptions, **flags)
         return merged.to_json(), [
             *merged.lines(),
-            *comparison.build_joint_overview(descriptions, merged).format_table(),
+            *joining.build_joint_overview(descriptions, merged).format_table(),
         ]
     if len(files) > 1:
         raise ValueError("give one table to describe, or several .json descriptions to merge")
@@ -167,16 +166,13 @@ def _check_table_has_no_privacy_budget(table: Path, node_folder: Path | None) ->
         "" if node_folder or enclosing else ", or give --node if the table belongs to another node"
     )
     for folder in candidates:
-        if _has_privacy_budget(folder / NODE_SETTINGS):
+        file = folder / NODE_SETTINGS
+        # A budget counts even if other rules are invalid.
+        if access(file, R_OK) and "allow.epsilon" in flatten(read_toml(file)):
             raise ValueError(
-                f"{folder / NODE_SETTINGS} has a privacy budget, which the exact statistics of a"
-                f" description would bypass; use its file of public knowledge{hint}"
+                f"{file} has a privacy budget, which the exact statistics of a description would"
+                f" bypass; use its file of public knowledge{hint}"
             )
-
-
-def _has_privacy_budget(file: Path) -> bool:
-    """Return whether a node.toml sets a privacy budget, even if other rules are invalid."""
-    return access(file, R_OK) and "allow.epsilon" in flatten(read_toml(file))
 
 
 def rewrite_as_flags(line: str) -> str:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from fedlocal.flower.deploy import checks, folders
@@ -59,9 +60,7 @@ def diagnose_folder(folder: Path, insecure: bool = False) -> list[CheckResult]:
     cover the installation, keys, local data, site rules and connection to the SuperLink. For a
     whole deployment, they cover the files of every machine.
 
-    Args:
-        folder: Folder of a SuperLink, of a SuperNode, or of the deployment.
-        insecure: Whether to skip the checks of encryption and authentication.
+    `insecure` skips the checks of encryption and authentication.
 
     Raises:
         FileNotFoundError: The folder is none of these.
@@ -79,21 +78,14 @@ def diagnose_folder(folder: Path, insecure: bool = False) -> list[CheckResult]:
 
 
 def _check_superlink(folder: Path, insecure: bool) -> list[CheckResult]:
-    """Check a SuperLink's installation, running process, certificates, keys and port.
-
-    With `insecure`, the certificates and keys are not checked.
-    """
+    """Check a SuperLink's installation, process, port and, unless `insecure`, its keys."""
     ca = None if insecure else folder / folders.CA_CERT
     results = [_run_check("programs", _check_installation), *_check_pinned_package_versions(folder)]
     results += _check_service_code_is_current(find_superlink(folder))
     if not insecure:
         results += _check_superlink_files(folder)
-    return [
-        *results,
-        _run_check(
-            "port", lambda: network_checks.check_port_usable_by_superlink(load_port(folder), ca)
-        ),
-    ]
+    port = _run_check("port", lambda: checks.check_port_usable_by_superlink(load_port(folder), ca))
+    return [*results, port]
 
 
 def _check_superlink_files(folder: Path) -> list[CheckResult]:
@@ -197,13 +189,7 @@ def _has_table_suffix(path: str) -> bool:
 
 
 def _describe_pinned_preprocessing(limits: Limits) -> str:
-    """Return a line with the path and target column of the site's mandatory preprocessing file.
-
-    A site pins this file for all runs with the key `allow.preparation` in its node.toml.
-
-    Raises:
-        ValueError, OSError: The file cannot be read or used.
-    """
+    """Return a line with the path and target column of the file of `allow.preparation`."""
     # This imports torch.
     from fedlocal.flower.limits.required_settings import read_pinned_preprocessing
 
@@ -212,11 +198,7 @@ def _describe_pinned_preprocessing(limits: Limits) -> str:
 
 
 def _describe_spent_budget(limits: Limits) -> str:
-    """Return a line that says how much of its differential privacy budget the site has spent.
-
-    This raises an error on Windows, if the accounting library is missing, or if the budget file is
-    unusable.
-    """
+    """Return a line that says how much of its differential privacy budget the site has spent."""
     from fedlocal.flower.limits.budget import describe_spent_privacy_budget
     from fedlocal.rounds.privacy_accounting import check_accountant_installed
 
@@ -260,9 +242,7 @@ def _check_connection(superlink_address: str, ca: Path | None) -> list[CheckResu
 
     The remaining checks are skipped if the SuperLink cannot be reached or queried.
 
-    Args:
-        superlink_address: The SuperLink's address, HOST:PORT.
-        ca: The CA certificate with which to verify the SuperLink; None for no TLS.
+    `ca` is the CA certificate with which to verify the SuperLink; None for no TLS.
     """
     reached = _run_check(
         "reach", lambda: network_checks.check_reachable(superlink_address, ca is not None)
@@ -296,16 +276,13 @@ def _check_deployment(folder: Path) -> list[CheckResult]:
     ]
     # With a roster, the server assigns the partitions.
     if nodes and not (superlink / ROSTER).exists():
+        # The files are read lazily, so that an invalid one only fails this check.
+        settings = map(load_node_settings, nodes)
         results.append(
-            _run_check(
-                "partitions",
-                lambda: checks.check_unique_partitions([*map(load_node_settings, nodes)]),
-            )
+            _run_check("partitions", lambda: checks.check_unique_partitions([*settings]))
         )
     for node in nodes:
-        results.append(
-            _run_check(f"node {node.name} name", _build_certificate_host_check(superlink, node))
-        )
+        results.append(_run_check(f"node {node.name} name", partial(_check_host, superlink, node)))
         node_results = [
             *_check_node_files(node),
             *_check_service_code_is_current(find_supernode(node)),
@@ -314,30 +291,22 @@ def _check_deployment(folder: Path) -> list[CheckResult]:
     return results
 
 
-def _build_certificate_host_check(superlink_folder: Path, node_folder: Path) -> Callable[[], str]:
-    """Return a check that the SuperLink's certificate covers the host name that a node uses."""
-    return lambda: checks.check_certificate_host(superlink_folder, load_node_settings(node_folder))
+def _check_host(superlink_folder: Path, node_folder: Path) -> str:
+    """Check that the SuperLink's certificate covers the host name that a node uses."""
+    return checks.check_certificate_host(superlink_folder, load_node_settings(node_folder))
 
 
 def _check_installation() -> str:
-    """Check that Flower's programs and the required packages are installed.
-
-    Returns:
-        A line with the installed versions.
-
-    Raises:
-        FileNotFoundError, ValueError: A program or a package is missing.
-    """
+    """Check that Flower's programs and the required packages are installed; list the versions."""
     for name in ("flower-superlink", "flower-supernode", "flwr"):
         programs.find_flower_program(name)
-    missing = [
-        name for name, version in get_software_versions().items() if version == "not installed"
-    ]
+    versions = get_software_versions()
+    missing = [name for name, version in versions.items() if version == "not installed"]
     if missing:
         raise ValueError(
             f"not installed here: {', '.join(missing)}; run `uv pip install .` in fedlocal's clone"
         )
-    return ", ".join(f"{name} {version}" for name, version in get_software_versions().items())
+    return ", ".join(f"{name} {version}" for name, version in versions.items())
 
 
 def _run_check(name: str, check: Callable[[], str]) -> CheckResult:

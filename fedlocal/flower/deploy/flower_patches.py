@@ -1,50 +1,10 @@
-"""Apply fedlocal's patches to the SuperNode or SuperLink that runs in this process.
+"""Patches of the SuperNode or SuperLink that runs in this process.
 
-Each patch imports its targets itself, and so fails alone if Flower has removed one of them.
+They use undocumented parts of Flower (docs/contributing/design/private-apis.md). Each patch imports
+its targets itself, and so is skipped alone if Flower has removed one of them.
 
-Make a SuperNode download a whole message before it creates the task that answers it.
-
-Flower creates the task first. If the download then fails, as it does when the run ends or the
-SuperLink restarts, that task remains. It either waits for content that never arrives, or gives a
-reply that the node takes for the reply to its next message, so that all later replies are one
-message late. This module uses undocumented parts of Flower
-(docs/contributing/design/private-apis.md).
-
-Make a SuperNode answer with an error if the process of its task has ended without a reply.
-
-Flower sends nothing, so the server would wait until its timeout. A message that the process has not
-read would also stay, and be given to the next task. This module uses undocumented parts of Flower
-(docs/contributing/design/private-apis.md).
-
-Keep a SuperNode behind a port forwarder or an HTTP proxy alive while its SuperLink is down.
-
-A forwarder accepts the connection and then closes it, or stays silent. Flower gives up, because the
-error's text contains "ssl". It also gives up on any error of a proxy. This module uses undocumented
-parts of Flower (docs/contributing/design/private-apis.md).
-
-Give a SuperNode on a slow link the time to upload a chunk of its reply.
-
-With TLS, Flower's timeout of 30 s covers the whole body of a request, and the node then sends the
-body again. This module uses undocumented parts of Flower
-(docs/contributing/design/private-apis.md).
-
-Make a SuperNode poll quickly after activity, and back off to Flower's own pauses.
-
-Flower's node sleeps for 3 s between two polls for a message, and for 0.5 s between two looks for
-its app's reply. This module uses undocumented parts of Flower
-(docs/contributing/design/private-apis.md).
-
-Make the SuperLink store a message and the list of its objects in one transaction.
-
-Flower inserts the message under a savepoint, which SQLite commits at once if no transaction has
-begun. Only Flower's search for expired tasks begins one, and `patch_task_expiry` skips most of
-these. A poll would then find a message without objects, and cancel it. This module uses
-undocumented parts of Flower (docs/contributing/design/private-apis.md).
-
-Make the SuperLink look for expired tasks at most once a second.
-
-Flower looks during almost every request, with two statements that lock its database for writing.
-This module uses undocumented parts of Flower (docs/contributing/design/private-apis.md).
+A patched SuperNode also wakes its launcher through a pipe, so that the launcher needs no frequent
+polls.
 """
 
 import os
@@ -60,7 +20,7 @@ from functools import partial
 from math import inf
 from threading import Lock
 from time import monotonic
-from typing import IO, Any
+from typing import Any
 
 from fedlocal.flower.host.flower_internals import ErrorCode, skip_patch_if_target_is_gone
 from fedlocal.flower.host.polling import choose_poll_interval
@@ -85,26 +45,25 @@ _TOO_SLOW = (
 _MIN_MESSAGE_SECONDS = 0.2
 _MIN_REPLY_SECONDS = 0.02
 
-_CLOSED_SECONDS = 0.5
-
-_EXPIRY_SECONDS = 1.0
-
 
 def patch_supernode(launcher: subprocess.Popen[bytes] | None) -> None:
     """Apply each patch of Flower's SuperNode whose targets exist."""
 
     def wake_launcher() -> None:
         if launcher is not None and launcher.stdin is not None:
-            signal_task(launcher.stdin)
+            # A launcher that hangs or has ended must not block the node.
+            with suppress(OSError):
+                os.set_blocking(launcher.stdin.fileno(), False)
+                os.write(launcher.stdin.fileno(), b"\n")
 
     with skip_patch_if_target_is_gone("failed downloads"):
-        patch_message_download()
+        _patch_message_download()
     with skip_patch_if_target_is_gone("crashed tasks"):
-        patch_crashed_tasks()
+        _patch_crashed_tasks()
     with skip_patch_if_target_is_gone("outages behind a proxy"):
         patch_connection_retries()
     with skip_patch_if_target_is_gone("slow uploads"):
-        patch_upload_timeouts()
+        _patch_upload_timeouts()
     with skip_patch_if_target_is_gone("quick polls"):
         patch_node_polling(wake_launcher)
 
@@ -117,7 +76,7 @@ def patch_superlink() -> None:
         patch_task_expiry()
 
 
-def patch_message_download() -> None:
+def _patch_message_download() -> None:
     """Make the SuperNode download a whole message before it creates the task that answers it.
 
     Flower creates the task first. If the download then fails, as it does when the run ends or the
@@ -176,7 +135,7 @@ def patch_message_download() -> None:
     start_client_internal._pull_and_store_message = download_and_store
 
 
-def patch_crashed_tasks() -> None:
+def _patch_crashed_tasks() -> None:
     """Make the SuperNode answer with an error if the process of its task ends without a reply.
 
     Flower sends nothing, so the server would wait until its timeout. A message that the process has
@@ -260,7 +219,7 @@ def patch_connection_retries() -> None:
     connection.make_simple_http_retry_invoker = create_invoker
 
 
-def patch_upload_timeouts() -> None:
+def _patch_upload_timeouts() -> None:
     """Give a SuperNode on a slow link `UPLOAD_SECONDS` to upload each chunk of its reply.
 
     With TLS, Flower's timeout of 30 s covers the whole body of a request, and the node then sends
@@ -384,31 +343,6 @@ class _Pacer:
         self._sleep(min(seconds, pause))
 
 
-def signal_task(pipe: IO[bytes]) -> None:
-    """Write to the launcher's input; a launcher that hangs or has ended does not block the node."""
-    with suppress(OSError):
-        os.set_blocking(pipe.fileno(), False)
-        os.write(pipe.fileno(), b"\n")
-
-
-def detach_standard_input() -> int:
-    """Return a new descriptor of this process's input, and leave an empty input to its apps."""
-    descriptor = os.dup(0)
-    with open(os.devnull, "rb") as empty:
-        os.dup2(empty.fileno(), 0)
-    return descriptor
-
-
-def wait_for_task_signal(descriptor: int, seconds: float) -> bool:
-    """Sleep for `seconds`, or until the node signals a task; return whether it has."""
-    if not select.select([descriptor], [], [], seconds)[0]:
-        return False
-    if not (signals := os.read(descriptor, 1024)):
-        # A closed pipe is always readable.
-        time.sleep(_CLOSED_SECONDS)
-    return bool(signals)
-
-
 def patch_message_storage() -> None:
     """Make the SuperLink store a message and the list of its objects in one transaction.
 
@@ -444,7 +378,25 @@ def patch_task_expiry() -> None:
     def expire_tasks_if_due(self: SqlCoreState) -> None:
         nonlocal due_at
         if monotonic() >= due_at:
-            due_at = monotonic() + _EXPIRY_SECONDS
+            due_at = monotonic() + 1.0
             expire_tasks(self)
 
     SqlCoreState._cleanup_expired_task_tokens = expire_tasks_if_due
+
+
+def detach_standard_input() -> int:
+    """Return a new descriptor of this process's input, and leave an empty input to its apps."""
+    descriptor = os.dup(0)
+    with open(os.devnull, "rb") as empty:
+        os.dup2(empty.fileno(), 0)
+    return descriptor
+
+
+def wait_for_task_signal(descriptor: int, seconds: float) -> bool:
+    """Sleep for `seconds`, or until the node signals a task; return whether it has."""
+    if not select.select([descriptor], [], [], seconds)[0]:
+        return False
+    if not (signals := os.read(descriptor, 1024)):
+        # A closed pipe is always readable.
+        time.sleep(0.5)
+    return bool(signals)

@@ -127,14 +127,7 @@ def create_private_folder(folder: Path) -> None:
 
 
 def _create_node_folder(folder: Path, name: str, ca: bytes, settings: NodeSettings) -> None:
-    """Create a node's folder with a new key, and store the public key in the SuperLink's folder.
-
-    Args:
-        folder: The root folder of the deployment.
-        name: The site's name, which also names the node's folder.
-        ca: The CA certificate in PEM format.
-        settings: The content of the node's node.toml.
-    """
+    """Create a node's folder with a new key, and store the public key in the SuperLink's folder."""
     node = folder / NODES / name
     create_private_folder(node)
     private, public = generate_node_key_pair()
@@ -154,10 +147,7 @@ def format_node_sections(node_config: Mapping[str, ConfigValue]) -> str:
 def renew_certificate(folder: Path, hosts: Sequence[str] | None, days: int) -> Path:
     """Issue a new TLS key and certificate for the SuperLink; the nodes' files stay valid.
 
-    Args:
-        folder: Folder of `create_deployment`, with the authority's key.
-        hosts: Names and addresses of the SuperLink; None keeps the hosts of the old certificate.
-        days: Validity of the new certificate in days.
+    `folder` is that of `create_deployment`. Without `hosts`, those of the old certificate stay.
 
     Returns:
         The SuperLink's folder, whose server.crt and server.key are new.

@@ -8,7 +8,7 @@ from os.path import abspath
 from pathlib import Path
 from typing import Any
 
-from fedlocal.flower.protocol.roster import ROSTER, Roster, load_private_key, load_roster
+from fedlocal.flower.protocol.roster import ROSTER, load_private_key, load_roster
 from fedlocal.utils.files.reading import read_toml
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.text import escape_control_characters
@@ -68,7 +68,10 @@ def load_node_settings(node: Path) -> NodeSettings:
     if (node / ROSTER).exists() and isinstance(config, dict):
         roster = load_roster(node / ROSTER)
         superlink = superlink or roster.superlink
-        config = config | _derive_site_name_and_partition(roster, node)
+        name = roster.find_site_name(load_private_key(node))
+        # The site's position is its partition id, unless the server assigns one for a run.
+        partition = {"partition-id": [*roster.keys].index(name), "num-partitions": len(roster.keys)}
+        config = config | {"site-name": name, "server-assigns": True} | partition
     elif superlink is None and (node / REQUEST).exists():
         raise ValueError(
             f"{node} has pinned no roster; send {node / REQUEST} to the coordinator, and give the"
@@ -95,19 +98,6 @@ def _warn_of_misplaced_settings(file: Path, table: Mapping[str, Any]) -> None:
     for key, place in places.items():
         text = f"{file}: {key} has no effect; it belongs {place} the line [node-config]"
         print(escape_control_characters(text), file=sys.stderr)
-
-
-def _derive_site_name_and_partition(roster: Roster, node_folder: Path) -> dict[str, ConfigValue]:
-    """Derive a node's site name and default partition id from the deployment's list of sites.
-
-    The site is found in the roster by the private key in the folder `node_folder`. Its position
-    there is its partition id, unless the server assigns one for a run. The result has node config
-    keys.
-    """
-    name = roster.find_site_name(load_private_key(node_folder))
-    names = [*roster.keys]
-    partition = {"partition-id": names.index(name), "num-partitions": len(names)}
-    return {"site-name": name, "server-assigns": True, **partition}
 
 
 def get_default_node_folders(node: Path) -> dict[str, ConfigValue]:

@@ -191,12 +191,8 @@ class RunManager:
         }
         file = submission_dir / "run-config.toml"
         write_atomically(file, tomli_w.dumps(config), OWNER_ONLY_MODE)
-        command = [
-            programs.find_flower_program("flwr"),
-            "run",
-            str(submission_dir / "app"),
-            programs.CONNECTION,
-        ]
+        flwr = programs.find_flower_program("flwr")
+        command = [flwr, "run", str(submission_dir / "app"), programs.CONNECTION]
         result = subprocess.run(
             [*command, "--run-config", str(file), "--format", "json"],
             env=os.environ | programs.build_flower_env(programs.get_flower_home(self._superlink)),
@@ -219,11 +215,7 @@ class RunManager:
     ) -> None:
         """Save and log a submitted run's new state.
 
-        Args:
-            submission: The run, which is updated in place.
-            state: Its new state.
-            message: Why the run has failed, or why its last attempt ended.
-            resumes: Whether a failed run resumes at the next start of the SuperLink.
+        `Submission` describes `message` and `resumes`.
         """
         submission.state = state
         submission.message = message

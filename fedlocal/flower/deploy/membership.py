@@ -1,10 +1,13 @@
-"""Add sites that have made their own keys to a deployment, and remove sites from it.
+"""Add sites to a deployment and remove them: `fedlocal-deploy request`, `admit`, `revoke`, `pin`.
 
 At a site                       In the SuperLink's folder
   node.key node.toml              nodes/NAME.pub     keys of the admitted sites
   request.json      -- admit -->  revoked/ID.pub     keys that are never accepted again
   roster.json ca.crt  <-- pin --  roster.json
                                   rosters/ID.json    every roster so far, for unfinished secure runs
+
+The roster lists the names and public keys of a deployment's sites. A submitted run keeps the sites
+with which it began, even if sites were added or revoked since.
 """
 
 import json
@@ -52,6 +55,95 @@ REVOKED = "revoked"
 ROSTERS = "rosters"
 
 
+def run_join_request_command(options: Namespace) -> int:
+    """Run `fedlocal-deploy request`: create a site's folder, key and request to join."""
+    folder: Path = options.folder
+    name = options.name or folder.resolve().name
+    key = create_site_with_join_request(folder, name)
+    print(f"site {name} has the key {compute_fingerprint(key)}")
+    _print_escaped(f"send {folder / REQUEST} to the coordinator; the private key stays here")
+    return 0
+
+
+def run_admit_command(options: Namespace) -> int:
+    """Run `fedlocal-deploy admit`: add sites to the deployment, and print the new list of sites."""
+    roster = admit_sites(options.superlink, options.requests)
+    return _print_and_apply_roster(options.superlink, roster)
+
+
+def run_revoke_command(options: Namespace) -> int:
+    """Run `fedlocal-deploy revoke`: remove sites from the deployment, and list the others."""
+    roster = revoke_sites(options.superlink, options.names)
+    print(f"revoked: {', '.join(options.names)}")
+    return _print_and_apply_roster(options.superlink, roster)
+
+
+def run_pin_roster_command(options: Namespace) -> int:
+    """Run `fedlocal-deploy pin`: store a site's trusted roster; without a file, print it."""
+    if options.roster is None:
+        _print_roster_fingerprints(load_roster(options.folder / ROSTER))
+        return 0
+    previous = None
+    # Pinning also replaces a damaged roster.
+    with suppress(OSError, ValueError):
+        previous = load_roster(options.folder / ROSTER)
+    roster = install_trusted_roster(options.folder, options.roster)
+    _print_roster_fingerprints(roster)
+    if previous is not None:
+        for change, one, other in (("added", roster, previous), ("removed", previous, roster)):
+            if names := [name for name, key in one.keys.items() if other.keys.get(name) != key]:
+                print(f"keys {change} since the last pinned roster: {', '.join(names)}")
+    print("compare the fingerprint with every other site on this roster, by phone")
+    return 0
+
+
+def _print_and_apply_roster(superlink_folder: Path, roster: Roster) -> int:
+    """Print the deployment's new list of sites, and apply it to the SuperLink if that is running.
+
+    The output also tells the operator which files to send to the sites, and how unfinished runs are
+    affected. The result is the command's exit code, 0.
+    """
+    _print_roster_fingerprints(roster)
+    _print_escaped(f"send {superlink_folder / ROSTER} to every site, for `fedlocal-deploy pin`")
+    if (superlink_folder / CONSTRAINTS).exists():
+        _print_escaped(f"each site also copies {superlink_folder / CONSTRAINTS} into its folder")
+    if is_folder_locked(superlink_folder / SUBMITTED):
+        # This imports Flower, which the commands of a site need not wait for.
+        from fedlocal.flower.deploy.control_api import ControlApi
+
+        admitted = [ssh_to_pem(key.encode()) for key in roster.keys.values()]
+        try:
+            ControlApi(superlink_folder).update_nodes(admitted, read_revoked_keys(superlink_folder))
+        except ConnectionError as error:
+            raise ConnectionError(f"{error}; restart it, so that it applies the roster") from error
+    else:
+        _print_escaped(
+            f"no SuperLink is running with {superlink_folder}; it applies the roster at its start"
+        )
+    for submission in load_submissions(superlink_folder):
+        if submission.state == "finished":
+            continue
+        try:
+            if advice := describe_roster_needed_to_resume(superlink_folder, submission):
+                _print_escaped(advice)
+        except SiteRevoked as error:
+            _print_escaped(str(error))
+    return 0
+
+
+def _print_escaped(line: str) -> None:
+    print(escape_control_characters(line))
+
+
+def _print_roster_fingerprints(roster: Roster) -> None:
+    """Print the fingerprints of each site's key and of the whole list, for sites to compare."""
+    for name, key in roster.keys.items():
+        print(f"site {name} has the key {compute_fingerprint(key)}")
+    print(f"fingerprint of the roster: {roster.fingerprint}")
+    if len(roster.keys) < MIN_MASKED_SITES:
+        print(f"secure aggregation needs at least {MIN_MASKED_SITES} sites")
+
+
 def create_site_with_join_request(folder: Path, name: str) -> str:
     """Create a site's folder with a new private key and a request to join a deployment.
 
@@ -86,9 +178,7 @@ def create_site_with_join_request(folder: Path, name: str) -> str:
 def admit_sites(superlink_folder: Path, request_files: Sequence[Path]) -> Roster:
     """Add sites to a deployment, and return its new roster (the list of sites and their keys).
 
-    Args:
-        superlink_folder: The SuperLink's folder.
-        request_files: The sites' request.json files, each with a site's name and public key.
+    `request_files` are the sites' request.json files, each with a site's name and public key.
 
     Raises:
         ValueError: A request is invalid, its name or key is taken, or a run is active.
@@ -97,7 +187,7 @@ def admit_sites(superlink_folder: Path, request_files: Sequence[Path]) -> Roster
     revoked = read_revoked_keys(superlink_folder)
     for path in request_files:
         name, key = _read_join_request(path)
-        if certificates.ssh_to_pem(key.encode()) in revoked:
+        if ssh_to_pem(key.encode()) in revoked:
             raise ValueError(f"{path}: this key was revoked; the site must make a new request")
         if keys.setdefault(name, key) != key:
             raise ValueError(f"{path}: site {name} has another key; revoke that site first")
@@ -108,9 +198,6 @@ def admit_sites(superlink_folder: Path, request_files: Sequence[Path]) -> Roster
 
 def revoke_sites(superlink_folder: Path, names: Sequence[str]) -> Roster:
     """Remove the named sites from a deployment, and block their keys permanently.
-
-    `superlink_folder` is the SuperLink's folder. The result lists the remaining sites and their
-    keys.
 
     Raises:
         ValueError: There is no such site, or a run is active.
@@ -125,17 +212,13 @@ def revoke_sites(superlink_folder: Path, names: Sequence[str]) -> Roster:
 
 def read_revoked_keys(superlink_folder: Path) -> list[bytes]:
     """Read the public keys of all removed sites from a SuperLink's folder, in PEM format."""
-    return [
-        certificates.ssh_to_pem(key.read_bytes())
-        for key in superlink_folder.glob(f"{REVOKED}/*.pub")
-    ]
+    return [ssh_to_pem(key.read_bytes()) for key in superlink_folder.glob(f"{REVOKED}/*.pub")]
 
 
 def install_trusted_roster(site_folder: Path, roster_file: Path) -> Roster:
     """Validate a roster file, and store it in a site's folder as the roster that the site trusts.
 
-    The roster lists the names and public keys of a deployment's sites. Its CA certificate is
-    installed in the folder too. The stored roster is returned.
+    Its CA certificate is installed in the folder too. The stored roster is returned.
 
     Raises:
         ValueError: The roster is invalid, or lacks the site's key or has it under another name.
@@ -195,24 +278,19 @@ def _replace_sites(superlink_folder: Path, keys: Mapping[str, str]) -> Roster:
 
     The keys of removed sites are revoked. The call is safe to repeat after an interruption.
 
-    Args:
-        superlink_folder: The SuperLink's folder.
-        keys: The public key of every site that the deployment is to have, by site name.
-
     Raises:
         ValueError: The sites would change while a run is active.
     """
     old_keys = _read_site_keys(superlink_folder)
-    if keys != old_keys and (
-        runs := [one for one in load_submissions(superlink_folder) if one.is_active]
-    ):
-        raise ValueError(
-            f"sites can change only between runs, and {runs[0].folder} is {runs[0].state}; wait"
-            " for it, or use `fedlocal-deploy stop`"
-        )
-    host = certificates.list_hosts(
-        folders.load_certificate(superlink_folder / folders.SERVER_CERT)
-    )[0]
+    if keys != old_keys:
+        for run in load_submissions(superlink_folder):
+            if run.is_active:
+                raise ValueError(
+                    f"sites can change only between runs, and {run.folder} is {run.state}; wait"
+                    " for it, or use `fedlocal-deploy stop`"
+                )
+    certificate = folders.load_certificate(superlink_folder / folders.SERVER_CERT)
+    host = certificates.list_hosts(certificate)[0]
     superlink_address = format_address(host, load_port(superlink_folder))
     authority = read_text(superlink_folder / folders.CA_CERT)
     roster = Roster(keys, superlink_address, authority)
@@ -232,114 +310,6 @@ def _replace_sites(superlink_folder: Path, keys: Mapping[str, str]) -> Roster:
     save_roster(roster, superlink_folder / ROSTERS / f"{roster.fingerprint}.json")
     save_roster(roster, superlink_folder / ROSTER)
     return roster
-
-
-def run_join_request_command(options: Namespace) -> int:
-    """Run `fedlocal-deploy request`: create a site's folder, key and request to join."""
-    folder: Path = options.folder
-    name = options.name or folder.resolve().name
-    key = create_site_with_join_request(folder, name)
-    print(f"site {name} has the key {compute_fingerprint(key)}")
-    print(
-        escape_control_characters(
-            f"send {folder / REQUEST} to the coordinator; the private key stays here"
-        )
-    )
-    return 0
-
-
-def run_admit_command(options: Namespace) -> int:
-    """Run `fedlocal-deploy admit`: add sites to the deployment, and print the new list of sites."""
-    roster = admit_sites(options.superlink, options.requests)
-    return _print_and_apply_roster(options.superlink, roster)
-
-
-def run_revoke_command(options: Namespace) -> int:
-    """Run `fedlocal-deploy revoke`: remove sites from the deployment, and list the others."""
-    roster = revoke_sites(options.superlink, options.names)
-    print(f"revoked: {', '.join(options.names)}")
-    return _print_and_apply_roster(options.superlink, roster)
-
-
-def run_pin_roster_command(options: Namespace) -> int:
-    """Run `fedlocal-deploy pin`: store a roster file in a site's folder as its trusted roster.
-
-    The roster lists the names and public keys of a deployment's sites. Without a file argument, the
-    command prints the roster that the site has stored. The result is the exit code, 0.
-    """
-    if options.roster is None:
-        _print_roster_fingerprints(load_roster(options.folder / ROSTER))
-        return 0
-    previous = None
-    # Pinning also replaces a damaged roster.
-    with suppress(OSError, ValueError):
-        previous = load_roster(options.folder / ROSTER)
-    roster = install_trusted_roster(options.folder, options.roster)
-    _print_roster_fingerprints(roster)
-    if previous is not None:
-        for change, one, other in (("added", roster, previous), ("removed", previous, roster)):
-            if names := [name for name, key in one.keys.items() if other.keys.get(name) != key]:
-                print(f"keys {change} since the last pinned roster: {', '.join(names)}")
-    print("compare the fingerprint with every other site on this roster, by phone")
-    return 0
-
-
-def _print_and_apply_roster(superlink_folder: Path, roster: Roster) -> int:
-    """Print the deployment's new list of sites, and apply it to the SuperLink if that is running.
-
-    The output also tells the operator which files to send to the sites, and how unfinished runs are
-    affected. The result is the command's exit code, 0.
-    """
-    _print_roster_fingerprints(roster)
-    print(
-        escape_control_characters(
-            f"send {superlink_folder / ROSTER} to every site, for `fedlocal-deploy pin`"
-        )
-    )
-    if (superlink_folder / CONSTRAINTS).exists():
-        print(
-            escape_control_characters(
-                f"each site also copies {superlink_folder / CONSTRAINTS} into its folder"
-            )
-        )
-    if is_folder_locked(superlink_folder / SUBMITTED):
-        from fedlocal.flower.deploy.control_api import ControlApi
-
-        admitted = [ssh_to_pem(key.encode()) for key in roster.keys.values()]
-        try:
-            ControlApi(superlink_folder).update_nodes(admitted, read_revoked_keys(superlink_folder))
-        except ConnectionError as error:
-            raise ConnectionError(f"{error}; restart it, so that it applies the roster") from error
-    else:
-        print(
-            escape_control_characters(
-                f"no SuperLink is running with {superlink_folder}; it applies the roster at its"
-                " start"
-            )
-        )
-    _print_roster_advice_for_runs(superlink_folder)
-    return 0
-
-
-def _print_roster_advice_for_runs(superlink_folder: Path) -> None:
-    """Print how a change of the sites affects each unfinished run with secure aggregation."""
-    for submission in load_submissions(superlink_folder):
-        if submission.state == "finished":
-            continue
-        try:
-            if advice := describe_roster_needed_to_resume(superlink_folder, submission):
-                print(escape_control_characters(advice))
-        except SiteRevoked as error:
-            print(escape_control_characters(str(error)))
-
-
-def _print_roster_fingerprints(roster: Roster) -> None:
-    """Print the fingerprints of each site's key and of the whole list, for sites to compare."""
-    for name, key in roster.keys.items():
-        print(f"site {name} has the key {compute_fingerprint(key)}")
-    print(f"fingerprint of the roster: {roster.fingerprint}")
-    if len(roster.keys) < MIN_MASKED_SITES:
-        print(f"secure aggregation needs at least {MIN_MASKED_SITES} sites")
 
 
 class SiteRevoked(ValueError):
@@ -369,15 +339,17 @@ def list_run_sites(superlink_folder: Path, submission: Submission) -> list[str]:
     names = list_original_sites(superlink_folder, Path(submission.folder))
     if not _has_secure_aggregation(submission) or not (superlink_folder / ROSTER).exists():
         return names
-    return _list_sites_with_current_keys(superlink_folder, names)
+    current = load_roster(superlink_folder / ROSTER).keys
+    rosters = [keys for _, keys in _read_rosters(superlink_folder) if [*keys] == names]
+    candidates = ([name for name in names if current.get(name) == keys[name]] for keys in rosters)
+    return max(candidates, key=len, default=names)
 
 
 def describe_roster_needed_to_resume(superlink_folder: Path, submission: Submission) -> str:
     """Return a message that says which roster file the sites need to resume a submitted run.
 
-    The roster lists the names and public keys of a deployment's sites. A run with secure
-    aggregation needs a roster of exactly its own sites, even after sites were added or revoked. The
-    nodes enforce this; the message only informs the operator in advance.
+    A run with secure aggregation needs a roster of exactly its own sites, even after sites were
+    added or revoked. The nodes enforce this; the message only informs the operator in advance.
 
     Returns:
         The message; "" without secure aggregation, if the sites are unchanged, or if there is no
@@ -413,20 +385,8 @@ def _has_secure_aggregation(submission: Submission) -> bool:
     return settings.get("runtime.secure_aggregation", "").lower() == "true"
 
 
-def _list_sites_with_current_keys(superlink_folder: Path, names: list[str]) -> list[str]:
-    """Return those of a run's sites whose keys have been neither revoked nor replaced."""
-    current = load_roster(superlink_folder / ROSTER).keys
-    rosters = [keys for _, keys in _read_rosters(superlink_folder) if [*keys] == names]
-    candidates = ([name for name in names if current.get(name) == keys[name]] for keys in rosters)
-    return max(candidates, key=len, default=names)
-
-
 def _find_roster(superlink_folder: Path, names: list[str]) -> Path | None:
-    """Find an archived list of sites (roster) that has exactly these names, in this order.
-
-    Return its file in the SuperLink's folder, or None if there is no such roster whose keys are all
-    still current.
-    """
+    """Find an archived roster with exactly these names, in this order, whose keys are current."""
     for file, keys in _read_rosters(superlink_folder):
         if [*keys] == names and keys.items() <= load_roster(superlink_folder / ROSTER).keys.items():
             return file

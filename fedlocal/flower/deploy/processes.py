@@ -64,12 +64,8 @@ def start_program(
 ) -> RunningProgram:
     """Start a program in its own session, which a terminal's Ctrl-C does not reach.
 
-    Args:
-        program: The command and its additional environment variables.
-        env_tag: A unique tag that the program and its descendants inherit in their environment, so
-            that they can all be found and killed.
-        output: Receives both stdout and stderr; None shares those of this process.
-        cwd: The working directory; None for the current one.
+    The program and its descendants inherit the unique `env_tag` in their environment, so that they
+    can all be found and killed. `output` receives both stdout and stderr.
     """
     tracking_env = {MARKER_VARIABLE: env_tag, PARENT_PID_VARIABLE: str(os.getpid())}
     process = subprocess.Popen(
@@ -122,10 +118,7 @@ def find_processes_by_env_tag(tag_prefix: str) -> list[psutil.Process]:
 def supervise(program: Program, helper: Program | None = None) -> int:
     """Run a program in the foreground, pass SIGTERM and SIGINT on, and leave no process behind.
 
-    Args:
-        program: The program.
-        helper: Helper that is started with the program and ends by itself. If the helper fails, the
-            program is ended.
+    A `helper` starts with the program and ends by itself. If it fails, the program is ended.
 
     Returns:
         Exit code for this process; 0 only if the program was asked to end.

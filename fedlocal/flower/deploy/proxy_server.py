@@ -1,19 +1,4 @@
-"""The proxy's server: `python -P proxy_server.py HOST:PORT open|closed FLAGS...`.
-
-Listens at HOST:PORT, and forwards what `proxy.py` lets through to the flower-superlink that was
-started with FLAGS on loopback. Ends when its input is closed, which happens however its parent
-ends.
-
-Run by path, since the package would bring torch into the process.
-
-Decide whether a node that the SuperLink refuses should try again.
-
-Flower counts a killed node as connected for up to a minute. Meanwhile it refuses the restarted node
-with the same error as an unknown key, and a refused node exits. An admitted node is therefore told
-to retry until its old connection has expired for some seconds. If it came back sooner, a run might
-not notice its absence, and would keep waiting for the reply of the killed node.
-
-A proxy in front of flower-superlink that exposes only the calls that SuperNodes need.
+"""A proxy in front of flower-superlink that exposes only the calls that SuperNodes need.
 
 Flower serves three interfaces on one port, and only that of the SuperNodes authenticates its
 callers. A caller that reaches the other two can add nodes and start runs, and so run code on every
@@ -21,7 +6,9 @@ machine. So Flower listens on loopback only, and the proxy, a separate server, f
 permitted calls to Flower. Without the proxy no other machine can connect. At /about the proxy also
 reports this machine's software versions and time, which `fedlocal-deploy doctor` compares.
 
-This file is run by its path, because importing the package would load torch into the server.
+Usage: `python -P proxy_server.py HOST:PORT open|closed FLAGS...`. The proxy listens at HOST:PORT,
+and forwards to the flower-superlink that was started with FLAGS. It ends when its input is closed,
+which happens however its parent ends.
 """
 
 import argparse
@@ -37,7 +24,6 @@ import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, MutableMapping
 from contextlib import suppress
-from functools import partial
 from ipaddress import ip_address
 from math import inf
 from pathlib import Path
@@ -108,17 +94,29 @@ def main() -> None:
     address, state, *flags = sys.argv[1:]
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     start_garbage_collector_thread(reuse=True)
-    server = _parse_superlink_flags(flags)
+    parser = argparse.ArgumentParser(allow_abbrev=False)
+    parser.add_argument("--port", type=int, required=True)
+    for name in ("--database", "--ssl-certfile", "--ssl-keyfile", "--ssl-ca-certfile"):
+        parser.add_argument(name)
+    server, _ = parser.parse_known_args(flags)
     url = f"http{'s' if server.ssl_certfile else ''}://{_LOOPBACK}:{server.port}"
     host, _, port = address.rpartition(":")
     while not _is_listening(server.port):
         time.sleep(0.05)
     folder = Path(server.database or "").parent
+    ca = server.ssl_ca_certfile
+    upstream_client = httpx.AsyncClient(
+        base_url=url,
+        verify=ssl.create_default_context(cafile=ca) if ca else True,
+        # An answer may take as long as a run.
+        timeout=httpx.Timeout(None, connect=10.0),
+        # Less than the 5 s after which uvicorn closes an idle connection.
+        limits=httpx.Limits(keepalive_expiry=2.0),
+        trust_env=False,
+    )
+    app = create_forwarding_app(upstream_client, folder)
     uvicorn.run(
-        restrict_remote_api_access(
-            create_forwarding_app(create_upstream_client(url, server.ssl_ca_certfile), folder),
-            allow_remote_control=state == "open",
-        ),
+        restrict_remote_api_access(app, allow_remote_control=state == "open"),
         host=host.strip("[]"),
         port=int(port),
         ssl_certfile=server.ssl_certfile,
@@ -130,15 +128,6 @@ def main() -> None:
         # The SuperLink logs every request.
         log_level="warning",
     )
-
-
-def _parse_superlink_flags(flags: list[str]) -> argparse.Namespace:
-    """Parse the port, the database and the certificate among the flags of flower-superlink."""
-    parser = argparse.ArgumentParser(allow_abbrev=False)
-    parser.add_argument("--port", type=int, required=True)
-    for name in ("--database", "--ssl-certfile", "--ssl-keyfile", "--ssl-ca-certfile"):
-        parser.add_argument(name)
-    return parser.parse_known_args(flags)[0]
 
 
 def _exit_with_parent() -> None:
@@ -156,22 +145,48 @@ def _is_listening(port: int) -> bool:
     return True
 
 
-def create_upstream_client(superlink_url: str, ca: str | None) -> httpx.AsyncClient:
-    """Create the HTTP client with which the proxy forwards requests to the SuperLink.
+def restrict_remote_api_access(app: App, allow_remote_control: bool) -> App:
+    """Wrap an ASGI app so that other machines can call only the API that SuperNodes need.
 
-    Args:
-        superlink_url: The SuperLink's base URL.
-        ca: Path of the CA certificate that verifies the SuperLink; None for the default CAs.
+    Loopback connections may call everything, and so may all machines if `allow_remote_control` is
+    set. The wrapper itself answers /about with this machine's software versions and time.
     """
-    return httpx.AsyncClient(
-        base_url=superlink_url,
-        verify=ssl.create_default_context(cafile=ca) if ca else True,
-        # An answer may take as long as a run.
-        timeout=httpx.Timeout(None, connect=10.0),
-        # Less than the 5 s after which uvicorn closes an idle connection.
-        limits=httpx.Limits(keepalive_expiry=2.0),
-        trust_env=False,
-    )
+
+    async def gated(scope: Scope, receive: Receive, send: Send) -> None:
+        path = scope.get("path", "")
+        if scope["type"] == "http" and path == ABOUT_PATH:
+            about = {"software": get_software_versions(), "time": time.time()}
+            await _send_json(send, 200, about)
+        elif scope["type"] == "lifespan" or allow_remote_control or _is_local_connection(scope):
+            await app(scope, receive, send)
+        elif scope["type"] == "http" and NODE_API_PATH.fullmatch(scope["raw_path"]):
+            await app(scope, receive, send)
+        elif scope["type"] == "http":
+            await _send_json(send, 403, _REFUSAL)
+        else:
+            await send({"type": "websocket.close", "code": 1008})
+
+    return gated
+
+
+def _is_local_connection(scope: Scope) -> bool:
+    """Return whether the connection came from this machine over loopback."""
+    client = scope.get("client")
+    server = scope.get("server")
+    if not client or not server or client[0] != server[0]:
+        return False
+    # A port forwarder may give its callers the server's own address, but not loopback's.
+    return ip_address(client[0]).is_loopback
+
+
+async def _send_json(send: Send, status: int, content: Mapping[str, object]) -> None:
+    body = json.dumps(content).encode()
+    headers = [
+        (b"content-type", b"application/json"),
+        (b"content-length", str(len(body)).encode()),
+    ]
+    await send({"type": "http.response.start", "status": status, "headers": headers})
+    await send({"type": "http.response.body", "body": body})
 
 
 def create_forwarding_app(
@@ -181,13 +196,11 @@ def create_forwarding_app(
 
     Temporary failures are answered with status 503, so that a node retries instead of exiting.
 
-    Args:
-        upstream_client: An HTTP client whose base URL is the SuperLink.
-        superlink_folder: Holds the admitted nodes' public keys, which identify a restarted node.
+    `superlink_folder` holds the admitted nodes' public keys, which identify a restarted node.
     """
     started = time.monotonic()
     errors = Counter[bytes]()
-    reconnections = ReconnectionTracker(superlink_folder)
+    reconnections = _ReconnectionTracker(superlink_folder)
 
     async def activate(request: httpx.Request) -> httpx.Response:
         """Forward a node's activation; answer 503 instead of a refusal if it should retry."""
@@ -210,12 +223,10 @@ def create_forwarding_app(
         path = scope["raw_path"]
         request = _build_upstream_request(upstream_client, scope, receive)
         try:
-            send_upstream = (
-                activate
-                if _is_small_node_login_request(scope)
-                else partial(upstream_client.send, stream=True)
-            )
-            response = await send_upstream(request)
+            if _is_small_node_login_request(scope):
+                response = await activate(request)
+            else:
+                response = await upstream_client.send(request, stream=True)
         except httpx.TransportError:
             await send({"type": "http.response.start", "status": 503, "headers": []})
             await send({"type": "http.response.body"})
@@ -320,11 +331,14 @@ async def _wait_for_disconnect(receive: Receive) -> None:
         pass
 
 
-class ReconnectionTracker:
+class _ReconnectionTracker:
     """Tracks the restarted nodes that must wait for their previous connection to expire.
 
-    Flower counts a killed node as connected for up to a minute, and refuses its restart meanwhile.
-    The proxy uses this tracker to tell such a node to retry, because a refused node exits.
+    Flower counts a killed node as connected for up to a minute. Meanwhile it refuses the restarted
+    node with the same error as an unknown key, and a refused node exits. An admitted node is
+    therefore told to retry until its old connection has expired for some seconds. If it came back
+    sooner, a run might not notice its absence, and would keep waiting for the reply of the killed
+    node.
     """
 
     def __init__(self, superlink: Path) -> None:
@@ -353,50 +367,6 @@ class ReconnectionTracker:
                 if (key := ssh_to_pem(file.read_bytes())) in request:
                     return key
         return None
-
-
-def restrict_remote_api_access(app: App, allow_remote_control: bool) -> App:
-    """Wrap an ASGI app so that other machines can call only the API that SuperNodes need.
-
-    Loopback connections may call everything, and so may all machines if `allow_remote_control` is
-    set. The wrapper itself answers /about with this machine's software versions and time.
-    """
-
-    async def gated(scope: Scope, receive: Receive, send: Send) -> None:
-        path = scope.get("path", "")
-        if scope["type"] == "http" and path == ABOUT_PATH:
-            about = {"software": get_software_versions(), "time": time.time()}
-            await _send_json(send, 200, about)
-        elif scope["type"] == "lifespan" or allow_remote_control or _is_local_connection(scope):
-            await app(scope, receive, send)
-        elif scope["type"] == "http" and NODE_API_PATH.fullmatch(scope["raw_path"]):
-            await app(scope, receive, send)
-        elif scope["type"] == "http":
-            await _send_json(send, 403, _REFUSAL)
-        else:
-            await send({"type": "websocket.close", "code": 1008})
-
-    return gated
-
-
-def _is_local_connection(scope: Scope) -> bool:
-    """Return whether the connection came from this machine over loopback."""
-    client = scope.get("client")
-    server = scope.get("server")
-    if not client or not server or client[0] != server[0]:
-        return False
-    # A port forwarder may give its callers the server's own address, but not loopback's.
-    return ip_address(client[0]).is_loopback
-
-
-async def _send_json(send: Send, status: int, content: Mapping[str, object]) -> None:
-    body = json.dumps(content).encode()
-    headers = [
-        (b"content-type", b"application/json"),
-        (b"content-length", str(len(body)).encode()),
-    ]
-    await send({"type": "http.response.start", "status": status, "headers": headers})
-    await send({"type": "http.response.body", "body": body})
 
 
 if __name__ == "__main__":

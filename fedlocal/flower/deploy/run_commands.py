@@ -58,19 +58,15 @@ def submit_run(
 
     If the same run is already active in the folder, it is not queued again.
 
-    Args:
-        superlink_folder: The SuperLink's folder.
-        run_folder: The run's output folder; None for a dated folder under outputs/.
-        overrides: The run's Hydra overrides.
-        app_folder: A folder with user code to send to the nodes, if any.
-        detach: Whether to return at once instead of waiting for the run.
+    Without a `run_folder`, the run gets a dated folder under outputs/. `app_folder` has user code
+    for the nodes, if any. With `detach`, the call returns at once.
 
     Returns:
         The exit code: 1 if the run was waited for and did not finish, otherwise 0.
 
     Raises:
-        ValueError: The SuperLink is not running, the folder is in use by another run, or a secure
-            run needs a revoked site.
+        ValueError: The SuperLink is not running, the folder is in use by another run, the app is
+            invalid, or a secure run needs a revoked site.
     """
     _check_superlink_running(superlink_folder)
     path = os.path.abspath((run_folder or Path(strftime("outputs/%Y-%m-%d/%H-%M-%S"))).expanduser())
@@ -89,17 +85,23 @@ def submit_run(
             advice := describe_roster_needed_to_resume(superlink_folder, submission)
         ):
             _print_escaped(advice)
-        _store_submission(superlink_folder, submission, app_folder)
+        folder = Path(path)
+        if is_folder_locked(folder):
+            raise ValueError(
+                f"{folder} is in use by another run; wait for it, or give another folder"
+            )
+        store_app(app_folder, locate_submission(superlink_folder, path) / "app")
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / STOP).unlink(missing_ok=True)
+        save_submission(superlink_folder, submission)
     elif earlier.overrides != submission.overrides:
         raise ValueError(
             f"{path} is in use by a run with other settings ({shlex.join(earlier.overrides)}); stop"
             " that run, or give another folder"
         )
     if detach:
-        _print_escaped(
-            f"run {path} is submitted; `{_format_command('status', superlink_folder)}` shows its"
-            " progress"
-        )
+        command = _format_command("status", superlink_folder)
+        _print_escaped(f"run {path} is submitted; `{command}` shows its progress")
         return 0
     return 0 if _follow_run(superlink_folder, path, with_log=True).state == "finished" else 1
 
@@ -126,9 +128,7 @@ def stop_runs(superlink_folder: Path, run_folder: Path | None = None) -> int:
 
     Failed runs that would resume at the SuperLink's next start no longer do so.
 
-    Args:
-        superlink_folder: The SuperLink's folder.
-        run_folder: The output folder of the run to stop; None stops all runs.
+    `run_folder` is the output folder of the run to stop; None stops all runs.
 
     Returns:
         The exit code: 1 if a run failed instead of stopping, otherwise 0.
@@ -176,25 +176,6 @@ def _check_superlink_running(superlink_folder: Path) -> None:
             command = _format_command("superlink", superlink_folder)
             raise ValueError(f"the SuperLink is not running; start it with `{command}`")
         sleep(PAUSE_SECONDS)
-
-
-def _store_submission(
-    superlink_folder: Path, submission: Submission, app_folder: Path | None
-) -> None:
-    """Queue a run by saving its settings and a copy of its code in the SuperLink's folder.
-
-    `app_folder` is the folder with the user's code, if any.
-
-    Raises:
-        ValueError: Another run is using the output folder, or the app is invalid.
-    """
-    folder = Path(submission.folder)
-    if is_folder_locked(folder):
-        raise ValueError(f"{folder} is in use by another run; wait for it, or give another folder")
-    store_app(app_folder, locate_submission(superlink_folder, submission.folder) / "app")
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / STOP).unlink(missing_ok=True)
-    save_submission(superlink_folder, submission)
 
 
 def _follow_run(superlink_folder: Path, run_folder: str, with_log: bool) -> Submission:

@@ -1,4 +1,7 @@
-"""`fedlocal-deploy status`: the runs and the sites of a SuperLink."""
+"""`fedlocal-deploy status`: the runs and the sites of a SuperLink, or the state of a node.
+
+It also finds the running SuperLink or SuperNode of a folder, and tells whether its code is current.
+"""
 
 import csv
 from collections import Counter, deque
@@ -247,11 +250,7 @@ def format_restart_advice(service: RunningServiceInfo | None) -> str:
 def _find_service(name: str, folder: Path, lock_dir: Path) -> RunningServiceInfo | None:
     """Describe the running SuperLink or SuperNode of a folder; return None if there is none.
 
-    Args:
-        name: "SuperLink" or "SuperNode".
-        folder: The folder for which the service was started.
-        lock_dir: The folder that the service locks while it runs. If it is not locked, the system's
-            processes are searched instead.
+    The service locks `lock_dir` while it runs. Without a lock, the system's processes are searched.
     """
     if is_folder_locked(lock_dir):
         version = read_lock_version(lock_dir)

@@ -94,11 +94,8 @@ def save_submission(superlink_folder: Path, submission: Submission) -> None:
     Only the owner can read the file, because the settings may contain a secret seed.
     """
     text = json.dumps({"format": FORMAT} | asdict(submission), indent=1) + "\n"
-    write_atomically(
-        locate_submission(superlink_folder, submission.folder) / SUBMISSION_FILE,
-        text,
-        OWNER_ONLY_MODE,
-    )
+    file = locate_submission(superlink_folder, submission.folder) / SUBMISSION_FILE
+    write_atomically(file, text, OWNER_ONLY_MODE)
 
 
 def load_submission(superlink_folder: Path, run_folder: str) -> Submission | None:
@@ -115,10 +112,8 @@ def load_submissions(superlink_folder: Path) -> list[Submission]:
 
     Invalid files are skipped with a warning.
     """
-    submissions = filter(
-        None, map(_read_submission, (superlink_folder / SUBMITTED).glob(f"*/{SUBMISSION_FILE}"))
-    )
-    return sorted(submissions, key=lambda one: one.submitted)
+    files = (superlink_folder / SUBMITTED).glob(f"*/{SUBMISSION_FILE}")
+    return sorted(filter(None, map(_read_submission, files)), key=lambda one: one.submitted)
 
 
 def _read_submission(path: Path) -> Submission | None:

@@ -57,13 +57,15 @@ def build_superlink_program(
     """
     folder = folder.absolute()
     proxy = "--open-proxy" if allow_remote_control else "--proxy"
-    command = _build_script_command(
-        "watchdog.py",
-        proxy,
-        format_address(listen_address, port),
-        find_flower_program("flower-superlink"),
-    )
-    command += ["--insecure"] if insecure else _build_security_flags(folder)
+    command = _build_script_command("watchdog.py", proxy, format_address(listen_address, port))
+    command += [find_flower_program("flower-superlink")]
+    if insecure:
+        command += ["--insecure"]
+    else:
+        command += ["--ssl-certfile", str(folder / folders.SERVER_CERT)]
+        command += ["--ssl-keyfile", str(folder / folders.SERVER_KEY)]
+        command += ["--ssl-ca-certfile", str(folder / folders.CA_CERT)]
+        command += ["--enable-supernode-auth"]
     command += ["--disable-runtime-dependency-installation"]
     command += ["--database", str(folder / DATABASE)]
     command += ["--host", "127.0.0.1", "--port", str(find_free_port())]
@@ -75,19 +77,10 @@ def build_registration_program(
 ) -> Program:
     """Return the command that registers the nodes' public keys with the local SuperLink.
 
-    Args:
-        folder: The SuperLink's folder.
-        port: The port at which the SuperLink is reached.
-        listen_address: The IP address on which the SuperLink's proxy listens.
-        key_files: The nodes' public key files.
+    The SuperLink's proxy listens at `listen_address` and `port`.
     """
-    command = _build_script_command(
-        "register_keys.py",
-        _choose_loopback(listen_address),
-        str(port),
-        find_flower_program("flwr"),
-        CONNECTION,
-    )
+    command = _build_script_command("register_keys.py", _choose_loopback(listen_address), str(port))
+    command += [find_flower_program("flwr"), CONNECTION]
     command += [str(key.absolute()) for key in key_files]
     return Program(command, build_flower_env(get_flower_home(folder)))
 
@@ -100,11 +93,8 @@ def build_supernode_program(
     The launcher starts a ClientApp process for each message. It enforces the site's rules, the
     [allow] section of node.toml, unless that accepts any app at the time of this call.
 
-    Args:
-        folder: The node's folder.
-        settings: Contents of node.toml.
-        port: Port for the app's processes, on loopback only.
-        insecure: Whether to turn off encryption and authentication.
+    `port` is for the app's processes, on loopback only. `insecure` turns off encryption and
+    authentication.
 
     Raises:
         ValueError: The rules are missing or invalid.
@@ -129,11 +119,7 @@ def write_flower_connection_config(
 ) -> None:
     """Add the SuperLink to Flower's config.toml, for `flwr run`; keep other connections.
 
-    Args:
-        folder: The SuperLink's folder, which contains Flower's home directory.
-        port: The port at which the SuperLink is reached.
-        listen_address: The IP address on which the SuperLink's proxy listens.
-        insecure: Whether to connect without TLS.
+    The SuperLink's proxy listens at `listen_address` and `port`, without TLS if `insecure` is set.
 
     Raises:
         ValueError: The existing file is not valid TOML.
@@ -162,7 +148,14 @@ def format_flower_config(config: Mapping[str, ConfigValue]) -> str:
     >>> format_flower_config({"partition-id": 0, "data": "/srv/my data", "gpu": True})
     "partition-id=0 data='/srv/my data' gpu=true"
     """
-    return " ".join(f"{_validate_key(key)}={_format_value(value)}" for key, value in config.items())
+    words = []
+    for key, value in config.items():
+        if not key.replace("-", "").replace("_", "").isalnum():
+            raise ValueError(
+                f"{key!r} is not a key; a key may contain letters, digits, - and _ only"
+            )
+        words.append(f"{key}={_format_value(value)}")
+    return " ".join(words)
 
 
 def build_flower_env(home: Path) -> dict[str, str]:
@@ -212,30 +205,10 @@ def _choose_loopback(listen_address: str) -> str:
     return "::1" if listen_address == "::" else "127.0.0.1"
 
 
-def _build_security_flags(folder: Path) -> list[str]:
-    """Return the flags of flower-superlink that enable TLS and node authentication."""
-    return [
-        "--ssl-certfile",
-        str(folder / folders.SERVER_CERT),
-        "--ssl-keyfile",
-        str(folder / folders.SERVER_KEY),
-        "--ssl-ca-certfile",
-        str(folder / folders.CA_CERT),
-        "--enable-supernode-auth",
-    ]
-
-
 def _build_script_command(name: str, *arguments: str) -> list[str]:
     """Return the command that runs a Python script of this package by its path."""
     # -P: files next to the script must not hide Python's own modules.
     return [sys.executable, "-P", str(_HERE / name), *arguments]
-
-
-def _validate_key(key: str) -> str:
-    """Return a config key unchanged; raise ValueError unless it is letters, digits, - and _."""
-    if not key.replace("-", "").replace("_", "").isalnum():
-        raise ValueError(f"{key!r} is not a key; a key may contain letters, digits, - and _ only")
-    return key
 
 
 def _format_value(value: ConfigValue) -> str:

@@ -29,6 +29,7 @@ from pathlib import Path
 import psutil
 
 from fedlocal.flower.deploy.flower_patches import patch_superlink, patch_supernode
+from fedlocal.flower.deploy.processes import PARENT_PID_VARIABLE
 from fedlocal.flower.host.message_memory import start_garbage_collector_thread
 
 _PROXY_FLAGS = ("--proxy", "--open-proxy")
@@ -37,8 +38,6 @@ _LAUNCHER = "fedlocal.flower.deploy.allow.launcher"
 _GRACE_SECONDS = 10.0
 # Linux keeps 15 characters of a program's name.
 _SUPEREXEC = "flower-superexec"[:15]
-# Set by `processes.start_program`; absent if the program was started by hand.
-_PARENT_PID_VARIABLE = "FEDLOCAL_PARENT"
 
 
 def main() -> None:
@@ -50,7 +49,12 @@ def main() -> None:
     proxy = None
     if sys.argv[1] in _PROXY_FLAGS:
         is_open = sys.argv.pop(1) == "--open-proxy"
-        proxy = _start_proxy(sys.argv.pop(1), is_open, sys.argv[2:])
+        address = sys.argv.pop(1)
+        # -P: files next to the script must not hide Python's own modules.
+        command = [sys.executable, "-P", str(Path(__file__).with_name("proxy_server.py"))]
+        command += [address, "open" if is_open else "closed", *sys.argv[2:]]
+        # The proxy ends when its input is closed, which happens however this process ends.
+        proxy = subprocess.Popen(command, stdin=subprocess.PIPE)
     sys.argv = sys.argv[1:]
     launcher = None
     if "--launcher" in sys.argv:
@@ -62,7 +66,8 @@ def main() -> None:
         threading.Thread(target=_exit_when_any_helper_exits, args=(proxy,), daemon=True).start()
     if Path(sys.argv[0]).name == "flower-supernode":
         patch_supernode(launcher)
-    if _PARENT_PID_VARIABLE in os.environ:
+    # The variable is absent if the program was started by hand.
+    if PARENT_PID_VARIABLE in os.environ:
         threading.Thread(target=_exit_with_parent, daemon=True).start()
     if "--database" in sys.argv:
         _create_database(Path(sys.argv[sys.argv.index("--database") + 1]))
@@ -86,34 +91,15 @@ def _create_database(path: Path) -> None:
     Large pages halve the time for storing a model. Errors are left for the SuperLink to report.
     """
     if not path.exists():
-        # The SuperLink reports a database that it cannot open.
         with suppress(sqlite3.Error), closing(sqlite3.connect(path)) as database:
             database.executescript("PRAGMA page_size = 65536; VACUUM")
-
-
-def _start_proxy(
-    address: str, allow_remote_control: bool, flags: list[str]
-) -> subprocess.Popen[bytes]:
-    """Start the proxy at `address`, in front of a SuperLink with these command-line flags.
-
-    With `allow_remote_control`, other machines may also add nodes and start runs.
-    """
-    # -P: files next to the script must not hide Python's own modules.
-    command = [sys.executable, "-P", str(Path(__file__).with_name("proxy_server.py"))]
-    # The proxy ends when its input is closed, which happens however this process ends.
-    return subprocess.Popen(
-        [*command, address, "open" if allow_remote_control else "closed", *flags],
-        stdin=subprocess.PIPE,
-    )
 
 
 def _start_client_app_launcher(flags: list[str], *folder: str) -> subprocess.Popen[bytes]:
     """Start the launcher, the process that starts a ClientApp for each message to a SuperNode.
 
-    Args:
-        flags: The SuperNode's command line, whose --host and --port the launcher connects to.
-        *folder: The node's folder if the launcher must enforce the [allow] section of its
-            node.toml; otherwise nothing.
+    It connects to the --host and --port among the SuperNode's `flags`. The node's `folder` is given
+    if the launcher must enforce its rules.
     """
     address = ":".join(flags[flags.index(flag) + 1] for flag in ("--host", "--port"))
     # -P: files in the working directory must not be importable.
@@ -146,7 +132,7 @@ def _exit_when_any_helper_exits(proxy: subprocess.Popen[bytes] | None) -> None:
 
 def _exit_with_parent() -> None:
     """Block until the parent process is gone, then send SIGTERM to this process group and exit."""
-    while str(os.getppid()) == os.environ[_PARENT_PID_VARIABLE]:
+    while str(os.getppid()) == os.environ[PARENT_PID_VARIABLE]:
         time.sleep(1)
     # This session has nothing but the program and what it started.
     os.killpg(0, signal.SIGTERM)

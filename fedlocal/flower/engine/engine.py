@@ -178,10 +178,7 @@ def run_app_in_stages(app: Path, engine: Engine, on_line: Callable[[str], None])
 
 
 def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None]) -> Generator[None]:
-    """Run a Flower app on a local SuperLink; retry if another program takes the chosen port.
-
-    `on_line` receives each line of the run's output.
-    """
+    """Run a Flower app on a local SuperLink; retry if another program takes the chosen port."""
     for _ in range(PORT_ATTEMPTS):
         try:
             yield from _run_app_once(app, engine, on_line)
@@ -194,10 +191,7 @@ def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None])
 
 
 def _run_app_once(app: Path, engine: Engine, on_line: Callable[[str], None]) -> Generator[None]:
-    """Start Flower's local services in a temporary folder, and run the app without retries.
-
-    `on_line` receives each line of the run's output. All processes are killed at the end.
-    """
+    """Run the app once, on Flower's services in a temporary folder; kill them at the end."""
     home = create_flower_home()
     port = find_free_port()
     mark = secrets.token_hex(8)
@@ -269,11 +263,8 @@ def _await_superlink(superlink_process: Popen[str], port: int, log: Path) -> Non
         if superlink_process.poll() is not None or time.monotonic() > deadline:
             text = log.read_text(encoding="utf-8", errors="replace")
             kind = _PortTaken if PORT_TAKEN_TEXT in text else EngineError
-            raise kind(
-                "\n".join(
-                    ["flower-superlink has not started:", *text.splitlines()[-LOG_TAIL_LINES:]]
-                )
-            )
+            tail = text.splitlines()[-LOG_TAIL_LINES:]
+            raise kind("\n".join(["flower-superlink has not started:", *tail]))
         time.sleep(POLL_SECONDS)
 
 
@@ -302,9 +293,8 @@ def _follow_run_output(
     tail: deque[str] = deque(maxlen=LOG_TAIL_LINES)
     outcome = _ENDED
     for line in lines:
-        text, marked, after_marker = ANSI_COLOR.sub("", line.rstrip("\n")).partition(
-            f"{end_marker} "
-        )
+        plain = ANSI_COLOR.sub("", line.rstrip("\n"))
+        text, marked, after_marker = plain.partition(f"{end_marker} ")
         if RAY_TIMEOUT_TEXT in text:
             raise TooBusy(
                 "Ray, on which Flower's engine runs, has not started in 30 seconds, twice; the"

@@ -41,6 +41,23 @@ ALL_GPUS_VISIBLE_ENV = {
 CONTEXT_BYTES = 1 << 30
 
 
+class GpuMemoryEstimate(NamedTuple):
+    """Estimated GPU memory of a run's processes, in bytes.
+
+    Attributes:
+        worker_bytes: Peak of a worker that trains one client at a time.
+        non_worker_bytes: Peak of the server, plus the memory of the process that launches the run.
+            Both use the first GPU.
+    """
+
+    worker_bytes: int
+    non_worker_bytes: int
+
+    def count_fitting_actors(self, gpu_bytes: int) -> int:
+        """Return how many Ray actors fit next to the server on a GPU of this size; at least 1."""
+        return max(1, (gpu_bytes - self.non_worker_bytes) // self.worker_bytes)
+
+
 def assign_gpus(
     engine: Engine,
     device_setting: str,
@@ -67,11 +84,8 @@ def assign_gpus(
     if not num_gpus or gpus == 0:
         _check_settings_for_cpu_only_nodes(gpus, device_setting, device)
         # On a Mac all actors and the server use its one GPU.
-        shared = (
-            {MEMORY_SHARE_VARIABLE: str(process_share / (actors + 1))}
-            if device.type == "mps"
-            else {}
-        )
+        share = process_share / (actors + 1)
+        shared = {MEMORY_SHARE_VARIABLE: str(share)} if device.type == "mps" else {}
         return PlacedEngine(engine.supernodes, engine.cpus, 0.0, actors, 0, shared)
     is_assigned = ":" not in device_setting and read_assigned_gpu() is not None
     is_pinned = is_assigned or ":" in device_setting
@@ -81,12 +95,20 @@ def assign_gpus(
     # Ray gives all GPUs the same number of actors, and does not say which has the server.
     total_bytes = min(map(get_gpu_memory_budget, usable)) if needs else 0
     if gpus is None:
-        gpus = _compute_gpu_share(
-            _limit_actors_by_memory(ceil(actors / len(usable)), total_bytes, needs)
+        per_gpu = ceil(actors / len(usable))
+        if needs is not None:
+            per_gpu = _limit_actors_by_memory(per_gpu, total_bytes, needs)
+        gpus = _compute_gpu_share(per_gpu)
+    if not 1 / RAY_UNITS_PER_GPU < gpus <= num_gpus or (gpus > 1 and gpus != int(gpus)):
+        raise ConfigError(
+            f"runtime.gpus must be a fraction of one GPU above {1 / RAY_UNITS_PER_GPU}, or a"
+            f" whole number up to this machine's {num_gpus}, got {gpus};"
+            " runtime.gpus=null gives each node a share"
         )
-    _check_gpu_share(gpus, num_gpus)
     if is_pinned:
-        gpus = _limit_to_one_gpu(gpus, str(device))
+        if gpus > 1:
+            log.warning("runtime.gpus=%s counts as 1: all nodes use device=%s", gpus, str(device))
+        gpus = min(gpus, 1.0)
         num_gpus = 1
     # A share lies within one GPU. Flower would start more actors, and wait for them forever.
     actors_per_gpu = int(1 / gpus)
@@ -95,10 +117,13 @@ def assign_gpus(
     # The server takes a share of the first GPU, too.
     memory_share = min(gpus, 1 / (sharing + 1))
     if needs is not None:
-        memory_share = min(memory_share, _compute_memory_share(sharing, total_bytes, needs))
-        if engine.gpus is not None and sharing > (
-            max_actors := _compute_max_actors_per_gpu(total_bytes, needs)
-        ):
+        # An actor derives from its share how many clients to train at once with vmap. The share
+        # divides the memory that remains after the basic needs of the server and all actors.
+        spare = max((total_bytes - needs.non_worker_bytes) / sharing - needs.worker_bytes, 0)
+        # A batch of clients takes `GPU_SHARE` of the share, and its CUDA graph as much again.
+        memory_share = min(memory_share, spare / (2 * GPU_SHARE * total_bytes))
+        max_actors = needs.count_fitting_actors(total_bytes)
+        if engine.gpus is not None and sharing > max_actors:
             log.warning(
                 "runtime.gpus=%s puts %d workers on a GPU whose memory may hold only %d;"
                 " runtime.gpus=null starts as many as fit",
@@ -106,61 +131,28 @@ def assign_gpus(
                 sharing,
                 max_actors,
             )
-    environment = {MEMORY_SHARE_VARIABLE: str(process_share * memory_share)} | (
-        ALL_GPUS_VISIBLE_ENV if is_pinned else {}
-    )
+    environment = {MEMORY_SHARE_VARIABLE: str(process_share * memory_share)}
+    if is_pinned:
+        environment |= ALL_GPUS_VISIBLE_ENV
     if is_assigned:
         environment |= GpuShare(device.index, process_share * memory_share).to_environment()
     return PlacedEngine(engine.supernodes, engine.cpus, gpus, actors, num_gpus, environment)
 
 
-def _compute_max_actors_per_gpu(gpu_bytes: int, memory_estimate: GpuMemoryEstimate) -> int:
-    """Return how many Ray actors fit next to the server on a GPU of this size; at least 1."""
-    return max(1, (gpu_bytes - memory_estimate.non_worker_bytes) // memory_estimate.worker_bytes)
-
-
-def _limit_actors_by_memory(
-    requested_actors: int, gpu_bytes: int, memory_estimate: GpuMemoryEstimate | None
-) -> int:
-    """Return `requested_actors` (Ray actors per GPU), reduced with a warning if fewer fit.
-
-    `gpu_bytes` is the GPU's memory in bytes. Without a memory estimate, there is no limit.
-    """
-    if memory_estimate is None or requested_actors <= (
-        max_actors := _compute_max_actors_per_gpu(gpu_bytes, memory_estimate)
-    ):
+def _limit_actors_by_memory(requested_actors: int, gpu_bytes: int, needs: GpuMemoryEstimate) -> int:
+    """Return `requested_actors` (Ray actors per GPU), reduced with a warning if fewer fit."""
+    max_actors = needs.count_fitting_actors(gpu_bytes)
+    if requested_actors <= max_actors:
         return requested_actors
     log.warning(
         "Flower's engine starts %s on each GPU instead of %d: a worker needs about %.1f GB of"
         " the %.1f GB; runtime.gpus sets another share",
         format_count(max_actors, "worker"),
         requested_actors,
-        memory_estimate.worker_bytes / 1e9,
+        needs.worker_bytes / 1e9,
         gpu_bytes / 1e9,
     )
     return max_actors
-
-
-def _compute_memory_share(
-    num_actors: int, gpu_bytes: int, memory_estimate: GpuMemoryEstimate
-) -> float:
-    """Return the fraction of a GPU's memory that each Ray actor gets as its budget.
-
-    An actor derives from this budget how many clients to train at once with vmap. The fraction
-    divides the memory that remains after the basic needs of the server and all actors.
-
-    Args:
-        num_actors: Number of actors that share the GPU.
-        gpu_bytes: The GPU's memory in bytes.
-        memory_estimate: Estimated memory of the server, and of an actor that trains one client at a
-            time.
-    """
-    spare = max(
-        (gpu_bytes - memory_estimate.non_worker_bytes) / num_actors - memory_estimate.worker_bytes,
-        0,
-    )
-    # A batch of clients takes `GPU_SHARE` of the share, and its CUDA graph as much again.
-    return spare / (2 * GPU_SHARE * gpu_bytes)
 
 
 def _compute_gpu_share(num_actors: int) -> float:
@@ -172,11 +164,9 @@ def _compute_gpu_share(num_actors: int) -> float:
     >>> _compute_gpu_share(1), _compute_gpu_share(2), _compute_gpu_share(3), _compute_gpu_share(5)
     (1.0, 0.5, 0.3333, 0.1999)
     """
-    return (
-        1 / num_actors
-        if num_actors.bit_count() == 1
-        else (RAY_UNITS_PER_GPU - 1) // num_actors / RAY_UNITS_PER_GPU
-    )
+    if num_actors.bit_count() == 1:
+        return 1 / num_actors
+    return (RAY_UNITS_PER_GPU - 1) // num_actors / RAY_UNITS_PER_GPU
 
 
 def _check_settings_for_cpu_only_nodes(
@@ -186,11 +176,6 @@ def _check_settings_for_cpu_only_nodes(
 
     Warn if GPUs are requested but the device has none, or if `runtime.gpus=0` makes the nodes of a
     `device=auto` run fall back to the CPU.
-
-    Args:
-        gpus_per_actor: The setting `runtime.gpus`, the GPUs per Ray actor.
-        device_setting: The `device` setting as the user wrote it.
-        device: The device to which that setting resolves.
 
     Raises:
         ConfigError: `device` explicitly asks for a GPU, which `runtime.gpus=0` hides.
@@ -212,46 +197,6 @@ def _check_settings_for_cpu_only_nodes(
             f"runtime.gpus=0 hides the GPUs from the nodes, and device={device_setting} needs one;"
             " use runtime.gpus=null or device=cpu"
         )
-
-
-def _check_gpu_share(gpus_per_actor: float, num_gpus: int) -> None:
-    """Raise ConfigError unless Ray can reserve `gpus_per_actor` GPUs per actor on this machine.
-
-    Valid values are a fraction of one GPU above 0.0001, or a whole number up to `num_gpus`.
-    """
-    if not 1 / RAY_UNITS_PER_GPU < gpus_per_actor <= num_gpus or (
-        gpus_per_actor > 1 and gpus_per_actor != int(gpus_per_actor)
-    ):
-        raise ConfigError(
-            f"runtime.gpus must be a fraction of one GPU above {1 / RAY_UNITS_PER_GPU}, or a"
-            f" whole number up to this machine's {num_gpus}, got {gpus_per_actor};"
-            " runtime.gpus=null gives each node a share"
-        )
-
-
-def _limit_to_one_gpu(gpus_per_actor: float, device_name: str) -> float:
-    """Return the GPUs per Ray actor capped at 1, for a run that is confined to one device.
-
-    A larger request causes a warning that names the device.
-    """
-    if gpus_per_actor > 1:
-        log.warning(
-            "runtime.gpus=%s counts as 1: all nodes use device=%s", gpus_per_actor, device_name
-        )
-    return min(gpus_per_actor, 1.0)
-
-
-class GpuMemoryEstimate(NamedTuple):
-    """Estimated GPU memory of a run's processes, in bytes.
-
-    Attributes:
-        worker_bytes: Peak of a worker that trains one client at a time.
-        non_worker_bytes: Peak of the server, plus the memory of the process that launches the run.
-            Both use the first GPU.
-    """
-
-    worker_bytes: int
-    non_worker_bytes: int
 
 
 def estimate_gpu_memory(sim: AnySimulation, num_nodes: int) -> GpuMemoryEstimate | None:

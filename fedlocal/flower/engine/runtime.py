@@ -146,6 +146,8 @@ class FlowerEngine(Engine):
         planned = self.plan_node_devices(job.simulation)
         shown_devices = describe_devices(job.simulation, planned) if sweep is None else ""
         is_private = job.simulation.account is not None
+        notice = "starting Flower's engine, which takes half a minute or more"
+        on_start = partial(print, notice, flush=True)
         on_line = partial(_print_log_line_if_relevant, shown_devices)
         with (
             _open_engine(may_share=sweep is not None and self.reuse) as shared,
@@ -157,15 +159,8 @@ class FlowerEngine(Engine):
                 (keys := Path(scratch, "keys")).mkdir()
                 write_throwaway_keys(keys, self.supernodes)
                 config["keys"] = str(keys)
-            attempt = partial(
-                shared.run_job,
-                config,
-                about.get("composed", b""),
-                engine,
-                device,
-                _announce_start,
-                on_line,
-            )
+            composed = about.get("composed", b"")
+            attempt = partial(shared.run_job, config, composed, engine, device, on_start, on_line)
             _repeat_failed_attempts(attempt, folder)
         return read_rows(folder)
 
@@ -187,10 +182,13 @@ def _repeat_failed_attempts(attempt: Callable[[], None], folder: Path) -> None:
         except TooBusy as error:
             raise ConfigError(str(error)) from error
         except EngineError as error:
-            kind, cause = _explain_failure(error)
-            if kind == "ConfigError":
-                raise ConfigError(cause) from error
-            if not kind:
+            if isinstance(error, EngineEnded):
+                cause = "the engine's processes have ended, as after a kill or a long pause"
+            elif explained := _EXPLAINED_FAILURE.match(str(error)):
+                kind, cause = explained.groups()
+                if kind == "ConfigError":
+                    raise ConfigError(cause) from error
+            else:
                 raise
             number = count_rounds_in_metrics(folder) + 1
             if number <= failed_round:
@@ -202,36 +200,15 @@ def _repeat_failed_attempts(attempt: Callable[[], None], folder: Path) -> None:
             log.warning("round %d is repeated on a new engine: %s", number, cause)
 
 
-def _explain_failure(error: EngineError) -> tuple[str, str]:
-    """Return the type and the text of a failure that needs no traceback; else empty texts."""
-    if isinstance(error, EngineEnded):
-        return "EngineEnded", "the engine's processes have ended, as after a kill or a long pause"
-    match = _EXPLAINED_FAILURE.match(str(error))
-    return (match[1], match[2]) if match else ("", "")
-
-
-def _announce_start() -> None:
-    """Explain the wait before the first round."""
-    print("starting Flower's engine, which takes half a minute or more", flush=True)
-
-
 @contextmanager
 def _collect_node_warnings(
     folder: Path, parent: Path, num_nodes: int, is_private: bool
 ) -> Iterator[str]:
     """Collect the simulated nodes' warnings, and add them to the run's warnings file on exit.
 
-    The warnings of this process are added too. Nothing is added if the run wrote no metrics, or if
-    its folder is still in use.
-
-    Args:
-        folder: The run's output folder.
-        parent: A temporary folder.
-        num_nodes: The number of nodes.
-        is_private: Whether the run uses differential privacy.
-
-    Yields:
-        That folder, with a numbered subfolder in which each node writes its warnings.
+    This yields the temporary folder `parent`, with a numbered subfolder in which each node writes
+    its warnings. The warnings of this process are added too. Nothing is added if the run wrote no
+    metrics, or if its `folder` is still in use.
     """
     before = read_modification_time(folder / METRICS_CSV)
     outboxes = [parent / str(node) for node in range(num_nodes)]

@@ -106,7 +106,13 @@ class SharedEngine:
             on_line(escape_control_characters(f"WARNING: the job gets a new engine: {obstacle}"))
         self._engine_exits.close()
         on_start()
-        self._run_stage(self._prepare_engine(settings, on_line), job)
+        path = Path(self._engine_exits.enter_context(TemporaryDirectory(dir=self.scratch)))
+        app_config = {JOB_FOLDER_KEY: str(path)}
+        app = write_app(path / "app", "fedlocal", SHARED_SERVER_APP, SHARED_CLIENT_APP, app_config)
+        # The engine starts at the first step of this generator.
+        stages = run_app_in_stages(app, settings.engine, on_line)
+        self._engine_exits.enter_context(closing(stages))
+        self._run_stage(_RunningEngine(settings, JobFolder(path), stages), job)
 
     def close(self) -> None:
         """End the engine's processes, if it runs, and remove its folders."""
@@ -140,17 +146,6 @@ class SharedEngine:
             if self._releasing is None:
                 self._engine_exits.close()
         return obstacle
-
-    def _prepare_engine(
-        self, settings: _StartSettings, on_line: Callable[[str], None]
-    ) -> _RunningEngine:
-        """Write the app of an engine, which starts at the first step of its generator."""
-        path = Path(self._engine_exits.enter_context(TemporaryDirectory(dir=self.scratch)))
-        config = {JOB_FOLDER_KEY: str(path)}
-        app = write_app(path / "app", "fedlocal", SHARED_SERVER_APP, SHARED_CLIENT_APP, config)
-        stages = run_app_in_stages(app, settings.engine, on_line)
-        self._engine_exits.enter_context(closing(stages))
-        return _RunningEngine(settings, JobFolder(path), stages)
 
 
 def _select_fixed_variables(variables: Mapping[str, str]) -> dict[str, str]:

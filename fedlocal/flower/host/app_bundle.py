@@ -169,13 +169,7 @@ def _parse_app_reference(reference: str) -> dict[str, str]:
 
 
 def _to_plain_value(key: str, value: ConfigValue) -> ConfigValue:
-    """Convert a Flower config value to exactly bool, int, float or str.
-
-    A subclass, such as an enum, may be formatted differently. `key` is for the error message.
-
-    Raises:
-        ValueError: The value has another type, or is an integer beyond 64 bits.
-    """
+    """Convert to exactly bool, int, float or str; a subclass may be formatted differently."""
     match value:
         case bool():
             return value

@@ -56,9 +56,7 @@ def append_error(folder: Path | str | None, error: BaseException) -> None:
 def capture_warnings_in_site_log(folder: str, is_new_run: bool) -> Iterator[None]:
     """Append the warnings issued in the `with` block to a site's event log, once per run each.
 
-    Args:
-        folder: The site's folder; "" records nothing.
-        is_new_run: Whether to forget which warnings this process has already logged for the site.
+    Nothing is recorded if `folder` is "". A new run forgets the warnings that were logged so far.
     """
     if not folder:
         yield

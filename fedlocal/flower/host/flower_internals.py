@@ -1,7 +1,6 @@
-"""Parts of Flower that are not documented, in one place (docs/contributing/design/private-apis.md).
+"""Undocumented parts of Flower that several packages need, and the guard of optional patches.
 
-Everything else in this folder uses `flwr.app`, `flwr.clientapp`, `flwr.serverapp` and Flower's
-commands.
+docs/contributing/design/private-apis.md lists them. Importing this module does not import Flower.
 """
 
 import sys
@@ -20,6 +19,15 @@ _IDENTITY_FIELDS = ("run_id", "task_id", "node_id")
 
 # Sender of instructions, and receiver of replies.
 SUPERLINK_NODE_ID = 1
+
+
+class ErrorCode:
+    """Flower's numeric codes for why a message failed, as found in `message.error.code`."""
+
+    UNKNOWN = 0
+    LOAD_CLIENT_APP_EXCEPTION = 1
+    CLIENT_APP_RAISED_EXCEPTION = 2
+    NODE_UNAVAILABLE = 5
 
 
 @contextmanager
@@ -61,15 +69,6 @@ def set_message_id(message: Message, message_id: str) -> Message:
     """Set the message's id; returns the message."""
     message.metadata.__dict__["_message_id"] = message_id
     return message
-
-
-class ErrorCode:
-    """Flower's numeric codes for why a message failed, as found in `message.error.code`."""
-
-    UNKNOWN = 0
-    LOAD_CLIENT_APP_EXCEPTION = 1
-    CLIENT_APP_RAISED_EXCEPTION = 2
-    NODE_UNAVAILABLE = 5
 
 
 @contextmanager

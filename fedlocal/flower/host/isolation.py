@@ -16,6 +16,7 @@ NO_TELEMETRY_ENV = {
 # Ray itself needs it first in `sys.path`, which Flower puts before PYTHONPATH.
 RAY_START = str(Path(__file__).resolve().with_name("ray_start"))
 
+# Holds a tag in the environment of every process that `fedlocal-deploy` has started.
 MARKER_VARIABLE = "FEDLOCAL_DEPLOYMENT"
 
 

@@ -32,8 +32,7 @@ def open_subprocess_group(folder: Path) -> Iterator[StartProgram]:
 
     They are not in the terminal's foreground, so Ctrl-C reaches the starting process only.
 
-    Args:
-        folder: Deleted with its content when the programs have ended.
+    The `folder` is deleted with its content when the programs have ended.
     """
     command = [sys.executable, "-I", __file__, str(folder)]
     guard = Popen(command, stdin=PIPE, stdout=PIPE, process_group=0)
@@ -47,26 +46,19 @@ def open_subprocess_group(folder: Path) -> Iterator[StartProgram]:
     try:
         yield start
     finally:
-        _kill_group(guard)
+        assert guard.stdin and guard.stdout
+        # Written and not only closed: a forked child of this process may hold the pipe open.
+        with suppress(BrokenPipeError), guard.stdin as pipe:
+            pipe.write(b".")
+        # The guard's output ends when the group has ended.
+        guard.stdout.read()
+        # In case the guard was killed: its id stays reserved until it is waited for. On a Mac a
+        # group of dead processes is an error.
+        with suppress(OSError):
+            os.killpg(guard.pid, signal.SIGKILL)
         for process in started:
             with process:
                 pass
-
-
-def _kill_group(guard: Popen[bytes]) -> None:
-    """Kill a process group, and wait until it has ended.
-
-    `guard` is the group's leader, a helper that kills the group when it receives a byte on stdin.
-    """
-    assert guard.stdin and guard.stdout
-    # Written and not only closed: a forked child of this process may hold the pipe open.
-    with suppress(BrokenPipeError), guard.stdin as pipe:
-        pipe.write(b".")
-    guard.stdout.read()
-    # In case the guard was killed: its id stays reserved until it is waited for. On a Mac a
-    # group of dead processes is an error.
-    with suppress(OSError):
-        os.killpg(guard.pid, signal.SIGKILL)
 
 
 def _run_cleanup_guard(folder: str) -> None:

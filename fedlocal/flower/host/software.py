@@ -19,8 +19,8 @@ from fedlocal.utils.source_code import FEDLOCAL_PACKAGES, __version__
 
 CONSTRAINTS = "constraints.txt"
 _PIN = re.compile(r"([\w.-]+)==([\w.!]+)")
+# The path at which a SuperLink's proxy reports its versions and its time.
 ABOUT_PATH = "/about"
-_COMPARED_PACKAGES = ("fedlocal", "flwr", "torch")
 
 
 def format_pip_constraints() -> str:
@@ -51,26 +51,21 @@ def check_versions(file: Path, is_coordinator: bool) -> str:
         for name, pinned in _read_pins(file).items()
         if (installed := _find_version(name)) != pinned and (installed or name in required)
     ]
-    if differences:
-        raise ValueError(
-            "; ".join([*differences, _advise_on_version_mismatch(file, is_coordinator)])
-        )
-    return f"as in {file.name}"
-
-
-def _advise_on_version_mismatch(file: Path, is_coordinator: bool) -> str:
-    """Return advice for a machine whose versions differ from the constraints file."""
+    if not differences:
+        return f"as in {file.name}"
     path = shlex.quote(str(file.absolute()))
     install = f"`uv pip install -c {path} .`"
     if is_coordinator:
-        return (
+        advice = (
             f"after an upgrade, run `fedlocal-deploy freeze > {path}` and send that file to the"
             f" sites; to return to the pins, run {install} in a clone of the pinned version"
         )
-    return (
-        f"replace {file.name} by the coordinator's current file, which `fedlocal-deploy freeze`"
-        f" prints there; then run {install} in a clone of the coordinator's commit"
-    )
+    else:
+        advice = (
+            f"replace {file.name} by the coordinator's current file, which `fedlocal-deploy freeze`"
+            f" prints there; then run {install} in a clone of the coordinator's commit"
+        )
+    raise ValueError("; ".join([*differences, advice]))
 
 
 def _read_pins(file: Path) -> dict[str, str]:
@@ -105,17 +100,13 @@ def _find_version(package: str) -> str | None:
 
 def get_software_versions() -> dict[str, str]:
     """Return this machine's versions of Python, fedlocal, Flower and torch, by name."""
-    return {"python": platform.python_version()} | {
-        name: _get_version(name) for name in _COMPARED_PACKAGES
-    }
-
-
-def _get_version(package: str) -> str:
-    """Return a package's installed version, or the text "not installed"."""
-    try:
-        return __version__ if package == "fedlocal" else version(package)
-    except PackageNotFoundError:
-        return "not installed"
+    versions = {"python": platform.python_version(), "fedlocal": __version__}
+    for package in ("flwr", "torch"):
+        try:
+            versions[package] = version(package)
+        except PackageNotFoundError:
+            versions[package] = "not installed"
+    return versions
 
 
 def list_source_files() -> list[str]:

@@ -35,12 +35,7 @@ def charge_privacy_budget(
 ) -> None:
     """Deduct the privacy cost of DP-SGD steps from a site's budget, and save its budget file.
 
-    Args:
-        limits: The site's epsilon and delta, and the folder of its budget file.
-        run_token: The unique id of the run that takes the steps.
-        noise_multiplier: The noise multiplier.
-        sampling_rate: The probability with which a step samples each example.
-        steps: The number of steps.
+    Each step samples each example with the probability `sampling_rate`.
 
     Raises:
         BudgetSpent: The steps would exceed the budget; nothing is charged.
@@ -57,12 +52,15 @@ def charge_privacy_budget(
                 f"its budget allow.epsilon={limits.epsilon:g} does not cover {steps} more steps,"
                 f" which would raise its epsilon from {epsilon_before:.3g} to {epsilon_after:.3g}"
             )
-        _record_privacy_cost(
-            record,
-            {"run": run_token, "noise": noise_multiplier, "sampling_rate": sampling_rate},
-            steps,
-            cost,
-        )
+        # Requests with the same run, noise and sampling rate accumulate in one entry.
+        key = {"run": run_token, "noise": noise_multiplier, "sampling_rate": sampling_rate}
+        entry = next((one for one in record["charges"] if key.items() <= one.items()), None)
+        if entry is None:
+            entry = key | {"steps": 0, "divergence": 0.0}
+            record["charges"].append(entry)
+        entry["steps"] += steps
+        entry["divergence"] += cost
+        record["requests"] += 1
         stored = {"format": FORMAT} | record
         text = json.dumps(stored | {"checksum": digest_json(stored)}, indent=1)
         for name, content in ((BUDGET_FILE, text), (COUNTER_FILE, record["requests"])):
@@ -127,26 +125,6 @@ def _compute_remaining_rdp_budget(record: BudgetRecord, limits: Limits) -> float
     """Return the Rényi DP cost that a site can still spend before it reaches `limits.epsilon`."""
     # Except near zero, epsilon is the divergence plus a constant of the order.
     return limits.epsilon - (_compute_epsilon(record, limits, 1.0) - 1.0)
-
-
-def _record_privacy_cost(
-    record: BudgetRecord, entry_key: BudgetRecord, steps: int, divergence: float
-) -> None:
-    """Add the privacy cost of one training request to a site's budget record, in place.
-
-    Args:
-        record: The content of the site's budget file.
-        entry_key: The run id, noise multiplier and sampling rate. Requests that agree in all three
-            accumulate in one entry of the record.
-        steps: The request's number of DP-SGD steps.
-        divergence: The total Rényi divergence of these steps.
-    """
-    entry = next((one for one in record["charges"] if entry_key.items() <= one.items()), None)
-    if entry is None:
-        record["charges"].append(entry := entry_key | {"steps": 0, "divergence": 0.0})
-    entry["steps"] += steps
-    entry["divergence"] += divergence
-    record["requests"] += 1
 
 
 def _load_budget_record(limits: Limits) -> BudgetRecord:

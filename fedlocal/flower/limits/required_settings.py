@@ -1,4 +1,7 @@
-"""Check a run and its requests against `allow.require` and `allow.preparation`."""
+"""Check runs and requests against `allow.require`, `allow.preparation` and `allow.least_rows`.
+
+`allow.require` is the site's list of conditions on settings, such as "batch_size>=32".
+"""
 
 import operator
 from collections.abc import Iterator
@@ -33,25 +36,27 @@ _MAX_CLASS_WEIGHT_RATIO = 100
 def check_config_meets_site_rules(composed: ComposedConfig, limits: Limits) -> None:
     """Raise Declined if the run's configuration, including defaults, violates `allow.require`.
 
-    `allow.require` is the site's list of conditions on settings, such as "batch_size>=32". The DP
-    noise multiplier and per-client batch sizes are skipped here, and checked once they are known.
+    The DP noise multiplier and per-client batch sizes are checked later, once they are known.
     """
-    for key in dict.fromkeys(
-        key for key, _, _ in _parse_requirements(limits) if key != NOISE_SETTING
-    ):
+    keys = (key for key, _, _ in _parse_requirements(limits) if key != NOISE_SETTING)
+    for key in dict.fromkeys(keys):
         value = composed.choices.get(key, OmegaConf.select(composed.cfg, key))
         # `check_batch_sizes` judges a list, once the site's clients are known.
         if not (key == "batch_size" and is_per_client_batch_size(value)):
             check_setting_value_allowed(key, value, limits)
         if key == "rounds" and composed.cfg.runtime.get("arrivals") == "real":
-            _check_updates_against_round_limit(composed.cfg.rounds * (composed.cfg.K or 1), limits)
+            num_updates = composed.cfg.rounds * (composed.cfg.K or 1)
+            try:
+                check_setting_value_allowed("rounds", num_updates, limits)
+            except Declined as error:
+                raise Declined(
+                    f"{error}: with runtime.arrivals=real, one site may send all K updates of each"
+                    " round"
+                ) from error
 
 
 def check_batch_sizes(sim: AnySimulation, clients: IntArray, limits: Limits) -> None:
-    """Raise Declined if the batch size of one of the site's clients violates `allow.require`.
-
-    `allow.require` is the site's list of conditions on settings, such as "batch_size>=32".
-    """
+    """Raise Declined if the batch size of one of the site's clients violates `allow.require`."""
     batch_size = sim.batch_size if isinstance(sim, Simulation) else sim.data.batch_size
     for size in {get_client_batch_size(batch_size, client) for client in clients}:
         check_setting_value_allowed("batch_size", size or 0, limits)
@@ -60,9 +65,8 @@ def check_batch_sizes(sim: AnySimulation, clients: IntArray, limits: Limits) -> 
 def check_round_plan_allowed(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None:
     """Raise Declined if a request's round, local steps or learning rates break `allow.require`.
 
-    `allow.require` is the site's list of conditions on settings, such as "rounds<=100". Each
-    request is checked, because other settings or the server can make the actual values differ from
-    the configured `rounds`, `H` (local steps) and `lr`.
+    Each request is checked, because other settings or the server can make the actual values differ
+    from the configured `rounds`, `H` (local steps) and `lr`.
     """
     if not limits.require or len(plan.members) == 0:
         return
@@ -80,26 +84,8 @@ def check_round_plan_allowed(sim: AnySimulation, plan: RoundPlan, limits: Limits
             check_setting_value_allowed(key, value.item(), limits)
 
 
-def _check_updates_against_round_limit(count: int, limits: Limits) -> None:
-    """Raise Declined if `count` updates violate the site's condition on the number of rounds.
-
-    In an asynchronous run, one fast site may send all updates of every round. So the run's total
-    number of updates is checked as if it were the setting `rounds`.
-    """
-    try:
-        check_setting_value_allowed("rounds", count, limits)
-    except Declined as error:
-        raise Declined(
-            f"{error}: with runtime.arrivals=real, one site may send all K updates of each round"
-        ) from error
-
-
 def check_setting_value_allowed(key: str, value: Any, limits: Limits) -> None:
-    """Raise Declined if a setting's value violates the site's rule `allow.require`.
-
-    `allow.require` is the site's list of conditions on settings, such as "batch_size>=32". Only the
-    conditions on `key` are checked.
-    """
+    """Raise Declined if a setting's value violates a condition of `allow.require` on its key."""
     for _, relation, wanted in (one for one in _parse_requirements(limits) if one[0] == key):
         if relation == "=":
             is_met = value == OmegaConf.from_dotlist([f"value={wanted}"]).value or value == wanted
@@ -124,11 +110,9 @@ def check_pinned_preprocessing(dataset: DictConfig, limits: Limits) -> None:
     if dataset.get("_target_") != "fedlocal.data.on_nodes":
         raise Declined(f"{rule} needs dataset=on_nodes")
     for key in _PREPROCESSING_KEYS:
-        if not (
-            dataset[key] is None
-            or dataset[key] == []
-            or _disables_missing_indicators(key, dataset[key])
-        ):
+        # For the other keys, false could name a class or a column.
+        is_off = key == "indicators" and dataset[key] is False
+        if not (dataset[key] is None or dataset[key] == [] or is_off):
             raise Declined(f"{rule} takes the preprocessing from its own file; omit dataset.{key}")
     try:
         pinned = read_pinned_preprocessing(limits)
@@ -163,12 +147,6 @@ def read_pinned_preprocessing(limits: Limits) -> PublicKnowledge:
             " docs/methods/privacy.md shows how to write such a file"
         )
     return pinned
-
-
-def _disables_missing_indicators(key: str, value: object) -> bool:
-    """Return whether a dataset setting is `indicators=false` (no missing-value indicators)."""
-    # For the other keys, false could name a class or a column.
-    return key == "indicators" and value is False
 
 
 def _parse_requirements(limits: Limits) -> Iterator[tuple[str, ...]]:
@@ -240,17 +218,11 @@ def check_min_rows_per_train_loss(
 ) -> None:
     """Raise Declined if a client's training loss in a round would cover too few examples.
 
-    Args:
-        sim: The run.
-        plan: The round's clients at this site, and their numbers of local steps.
-        batch_positions: Each client's position in its batch sequence; None with
-            `batch_order=round`.
-        min_rows: The fewest examples over which the site is willing to release a loss.
+    `batch_positions` has each client's position in its batches; None with `batch_order=round`.
     """
-    if (
-        len(plan.members)
-        and min(count_distinct_loss_examples(sim, plan, batch_positions)) < min_rows
-    ):
+    if len(plan.members) == 0:
+        return
+    if min(count_distinct_loss_examples(sim, plan, batch_positions)) < min_rows:
         advice = "raise H or batch_size, or give privacy=example, which sends no loss"
         _raise_too_few_rows(min_rows, "the loss of this round has", advice)
 

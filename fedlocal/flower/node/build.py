@@ -92,32 +92,17 @@ def get_or_build_node(request: NodeRequest, limits: Limits = NO_LIMITS) -> Built
     Raises:
         Refused: The run cannot be built here, or breaks the site's privacy `limits`.
     """
-    data = request.data
-    classes = request.classes
     columns = limits.preparation or request.columns
     if reads_data := request.kind == "query" and request.data:
         # A run starts from the current data, not from data that an earlier run has cached.
         clear_node_caches()
     try:
-        run_spec = decode_run_spec(request.content)
-        overrides = run_spec.overrides
+        overrides = decode_run_spec(request.content).overrides
         split_file = locate_split_file(request) if request.data else None
-        if (
-            split_file is not None
-            and reads_data
-            and is_new_site(request.content, request.partition)
-        ):
+        if split_file and reads_data and is_new_site(request.content, request.partition):
             split_file.unlink(missing_ok=True)
-        built = _build_cached_node(
-            overrides,
-            request.partition,
-            request.num_partitions,
-            data,
-            classes,
-            columns,
-            limits,
-            split_file,
-        )
+        site = request.data, request.classes, columns, limits, split_file
+        built = _build_cached_node(overrides, request.partition, request.num_partitions, *site)
     except Refused:
         raise
     except Exception as error:
@@ -129,9 +114,7 @@ def get_or_build_node(request: NodeRequest, limits: Limits = NO_LIMITS) -> Built
             raise
         raise Refused(reason) from error
     if reads_data:
-        job, _, _ = _build_cached_job(
-            overrides, request.partition, data, classes, columns, limits, split_file
-        )
+        job, _, _ = _build_cached_job(overrides, request.partition, *site)
         if overview := job.overview:
             for line in overview.format_table():
                 print(escape_control_characters(line), flush=True)
@@ -156,14 +139,8 @@ def _build_cached_job(
 ) -> tuple[Job, Dataset | None, SiteSplit | None]:
     """Build and cache a run's job, after checking its settings against the site's limits.
 
-    Args:
-        overrides: The run's command-line overrides.
-        partition: The site's partition id.
-        data: Path of the site's local data; "" for none.
-        classes: Path of the file with all class names; "" for none.
-        columns: Path of the table preprocessing file; "" for none.
-        limits: The site's limits.
-        split_file: File that stores the site's train/test split; None without local data.
+    `NodeRequest` describes the paths. `split_file` stores the site's train/test split, and is None
+    without local data.
 
     Returns:
         The job; the site's real table if it has a privacy budget (the job then holds only
@@ -177,7 +154,14 @@ def _build_cached_job(
             " and any other dataset needs SuperNodes without data="
         )
     if is_function := bool(parse_function_path(data)[1]):
-        _check_no_table_preprocessing(cfg, limits)
+        # A loading function would silently ignore a table preprocessing file.
+        if limits.preparation:
+            raise Refused(TABLE_REQUIRED_MESSAGE)
+        if cfg.dataset.get("columns") or cfg.dataset.get("preparation"):
+            raise Refused(
+                "its data come from a function, which applies neither dataset.columns nor"
+                " dataset.preparation; give dataset.input_shape and dataset.num_classes instead"
+            )
     check_config_meets_site_rules(composed, limits)
     if limits.preparation:
         check_pinned_preprocessing(cfg.dataset, limits)
@@ -193,21 +177,6 @@ def _build_cached_job(
     build_job = partial(_build_site_job, cfg, own_client=partition, **files, **options)
     job, split = build_job_with_stored_split(build_job, partition, split_file, limits.least_rows)
     return job, None, split
-
-
-def _check_no_table_preprocessing(cfg: DictConfig, limits: Limits) -> None:
-    """Raise Refused if the run or the site's limits specify a table preprocessing file.
-
-    This is called for a site that loads its data with a Python function, which would silently
-    ignore such a file.
-    """
-    if limits.preparation:
-        raise Refused(TABLE_REQUIRED_MESSAGE)
-    if cfg.dataset.get("columns") or cfg.dataset.get("preparation"):
-        raise Refused(
-            "its data come from a function, which applies neither dataset.columns nor"
-            " dataset.preparation; give dataset.input_shape and dataset.num_classes instead"
-        )
 
 
 def _build_job_on_dummy_rows(
@@ -262,18 +231,7 @@ def _build_cached_node(
     limits: Limits,
     split_file: Path | None,
 ) -> BuiltNode:
-    """Build and cache the object that trains this node's clients, checking the site's limits.
-
-    Args:
-        overrides: The run's command-line overrides.
-        partition: The node's partition id.
-        num_partitions: Number of nodes in the run.
-        data: Path of the site's local data; "" for none.
-        classes: Path of the file with all class names; "" for none.
-        columns: Path of the table preprocessing file; "" for none.
-        limits: The site's privacy restrictions.
-        split_file: File that stores the site's train/test split; None without local data.
-    """
+    """Build and cache the object that trains this node's clients, checking the site's limits."""
     # Nodes in one process share the dataset, except data of their own.
     owner = partition if data else 0
     job, table, split = _build_cached_job(
@@ -281,19 +239,14 @@ def _build_cached_node(
     )
     sim = job.simulation
     if data:
-        check_server_assumptions(sim, partition)
+        _check_server_assumptions(sim, partition)
     clients = list_partition_clients(len(sim.clients), partition, num_partitions)
     check_batch_sizes(sim, clients, limits)
     if isinstance(sim, MethodSimulation):
-        node = MethodNode(sim, clients, preprocessing=job.preparation, image_format=job.images)
+        node = MethodNode(sim, clients)
     else:
-        node = Node(
-            sim,
-            clients,
-            preprocessing=job.preparation,
-            image_format=job.images,
-            is_masked=has_secure_aggregation(job),
-        )
+        node = Node(sim, clients, is_masked=has_secure_aggregation(job))
+    node = replace(node, preprocessing=job.preparation, image_format=job.images)
     if data:
         tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
         rows = (sim.clients.x, sim.clients.y) if table is None else (table.x_train, table.y_train)
@@ -356,11 +309,6 @@ def _redact_build_error(error: Exception, request: NodeRequest, preprocessing_pa
 
     Error text that could quote the site's data is only printed locally. To tell, the run may be
     built again without the data: an error that recurs is returned in full.
-
-    Args:
-        error: The exception raised while the run was built.
-        request: The server's message, with the path of the local data.
-        preprocessing_path: Path of the table preprocessing file; "" for none.
     """
     causes = [one for one in list_causes(error) if isinstance(one, Exception)]
     cause = next((one for one in causes if isinstance(one, OwnTableError | SetupError)), None)
@@ -368,9 +316,8 @@ def _redact_build_error(error: Exception, request: NodeRequest, preprocessing_pa
         return f"{CANNOT_BUILD}{error}"
     if not (data := parse_function_path(request.data)[0]).exists():
         return f"{CANNOT_READ}no local data at {data}"
-    default_columns_file = (
-        str(data.parent / COLUMNS_FILE) if (data.parent / COLUMNS_FILE).is_file() else None
-    )
+    neighbor = data.parent / COLUMNS_FILE
+    default_columns_file = str(neighbor) if neighbor.is_file() else None
     try:
         cfg = compose(decode_run_spec(request.content).overrides).cfg
         if cause is not None and not cfg.runtime.get("secure_aggregation"):
@@ -390,13 +337,20 @@ def _redact_build_error(error: Exception, request: NodeRequest, preprocessing_pa
     return CANNOT_BUILD + log_and_redact_error(error)
 
 
-def check_server_assumptions(sim: AnySimulation, client: int) -> None:
+def _check_server_assumptions(sim: AnySimulation, client: int) -> None:
     """Raise Refused if the site's data contradict what the server assumes without seeing them.
 
     The server assumes which model buffers change in training, and how many steps an epoch has.
     """
     if isinstance(sim, Simulation):
-        _check_expected_buffer_updates(sim)
+        updated_buffers = sim.objective.layout.buffers.names
+        assumed_buffers = list_running_statistic_names(sim.objective.model)
+        if sim.origin.is_structured and {*updated_buffers} != {*assumed_buffers}:
+            raise Refused(
+                "with dataset.structured=true, training must change the running statistics of all"
+                " BatchNorm layers and no other buffer; give model.buffers=frozen, or use a"
+                " fedlocal.Method"
+            )
         period = sim.strategy.period
         batch_size = sim.batch_size
     else:
@@ -411,19 +365,3 @@ def check_server_assumptions(sim: AnySimulation, client: int) -> None:
                 "drop_last or the sampler of its DataLoader changes the length of an epoch, which"
                 " the server computes from the row count; give H in place of epochs"
             )
-
-
-def _check_expected_buffer_updates(sim: Simulation) -> None:
-    """Raise Refused if training updates other model buffers than the server assumes.
-
-    With `dataset.structured=true`, the server assumes that exactly the BatchNorm running statistics
-    change. Other runs are not checked.
-    """
-    updated_buffers = sim.objective.layout.buffers.names
-    assumed_buffers = list_running_statistic_names(sim.objective.model)
-    if sim.origin.is_structured and {*updated_buffers} != {*assumed_buffers}:
-        raise Refused(
-            "with dataset.structured=true, training must change the running statistics of all"
-            " BatchNorm layers and no other buffer; give model.buffers=frozen, or use a"
-            " fedlocal.Method"
-        )

@@ -1,18 +1,15 @@
-"""Detect on a node that its local data have changed during a run.
+"""Keep track of a site's local data during a run: their versions, used files and held-out rows.
 
 The node keeps the digests of the data that it has used in a run. Only the position of the present
-digest in that list, the data version, is sent to the server. Repaired data take the place of the
-run's first data in the list; see `fedlocal.flower.node.data`.
+digest in that list, the data version, is sent to the server.
 
-Track which streamed files a site has used in its replies; unused files may be replaced.
+Streamed files that have entered no reply may be replaced. Their digest covers a stamp of each
+example: the size of its file, and its entry in `Stream.row_digests`, if any. A repair changes only
+the stamps of unused examples, and the repaired data take the place of the run's first data in the
+list.
 
-The digest of streamed data covers a stamp of each example: the size of its file, and its entry in
-`Stream.row_digests`, if any. A repair changes only the stamps of unused examples.
-
-Keep a site's split into training rows and held-out rows for the whole of a run.
-
-The record of the split never leaves the site. The handshake gives only a status, by which
-`fedlocal.flower.server.site_data` decides whether the run continues.
+The record of the split into training and held-out rows never leaves the site. The handshake gives
+only a status, by which `fedlocal.flower.server.site_data` decides whether the run continues.
 """
 
 from collections.abc import Callable, Sequence
@@ -107,11 +104,9 @@ class DataHistory:
         self._stamps = {k: one.numpy() for k, one in records.array_records.get(_STAMPS, {}).items()}
         if self._data.get("run") != run:
             self._data = {"run": run, "digests": [], "last": ""}
-            self._stamps = (
-                {file_tracker.digest: np.full(len(file_tracker.files), UNUSED)}
-                if file_tracker
-                else {}
-            )
+            self._stamps = {}
+            if file_tracker:
+                self._stamps[file_tracker.digest] = np.full(len(file_tracker.files), UNUSED)
 
     @property
     def is_empty(self) -> bool:
@@ -124,7 +119,7 @@ class DataHistory:
         `rows` is the current row count. If the data have changed, `report` receives a message.
         """
         data = self._data
-        digests = self._data["digests"]
+        digests = data["digests"]
         if data["last"] != digest:
             if digests and digest not in digests and self._is_repair():
                 digests = [digest, *digests[1:]]
@@ -156,13 +151,10 @@ class DataHistory:
 
     def _is_repair(self) -> bool:
         """Return whether the data have changed only in files that the run has not used yet."""
-        used = self._file_tracker
-        stamps = self._stamps
-        return (
-            used is not None
-            and used.digest in stamps
-            and used.has_matching_stamps(stamps[used.digest])
-        )
+        tracker = self._file_tracker
+        if tracker is None or tracker.digest not in self._stamps:
+            return False
+        return tracker.has_matching_stamps(self._stamps[tracker.digest])
 
     def _save(self) -> None:
         """Write the history to its file, or to the node's records if there is no state folder."""
@@ -277,11 +269,8 @@ class SiteSplit:
     ) -> str:
         """Return the split's status for a handshake; save the split if the site is new to the run.
 
-        Args:
-            request: The server's handshake.
-            digest: Digest of the site's current data.
-            has_history: Whether the node has earlier digests, and so would notice changed data.
-            report: Writes a line to the site's log.
+        `digest` is that of the current data. A node that `has_history` would notice changed data.
+        `report` writes a line to the site's log.
         """
         if self.has_failed:
             report(f"this site's changed data cannot keep the run's split: {self.status}")
@@ -343,11 +332,8 @@ def build_job_with_stored_split(
 ) -> tuple[Job, SiteSplit | None]:
     """Build a site's job so that its rows keep the train/test split stored for the run.
 
-    Args:
-        build: Builds the job; called again if its split differs from the stored split.
-        client: The site's client id.
-        split_file: The file that stores the split.
-        min_held_out_rows: Minimum number of held-out rows, from `allow.least_rows`.
+    `build` is called again if the job's split differs from that in `split_file`.
+    `min_held_out_rows` is the site's `allow.least_rows`.
 
     Returns:
         The job, and its split (None if no rows are scored).

@@ -115,41 +115,30 @@ def answer(
     """Handle one message from the server, and log any warnings in the site's folder.
 
     This is the entry point that the ClientApp calls, directly or in its worker process. `limits`
-    are the site's privacy restrictions; a request that breaks them gets a refusal as its reply.
+    are the site's privacy restrictions. The reply is a refusal if the request breaks them, or if
+    the site cannot build the run.
 
     Returns:
         The content of the reply, and the records that the node stores until the next message.
-    """
-    with capture_warnings_in_site_log(site.folder, is_new_run=node_request.kind == "query"):
-        return _build_node_and_handle(node_request, site, limits)
-
-
-def _build_node_and_handle(
-    node_request: NodeRequest, site: OwnSite, limits: Limits
-) -> tuple[RecordDict, RecordDict]:
-    """Build the model and data for a message's run (or reuse them), and handle the message.
-
-    Returns:
-        The content of the reply, which is a refusal if the site cannot build the run; and the
-        records that the node stores until the next message.
     """
     site = site._replace(name=site.name or str(node_request.partition))
     if limits.epsilon:
         # The server chooses a run's token, and could name a state that was computed without noise.
         state = Path(node_request.state or Path(limits.folder, "state"), "budget")
         node_request = node_request._replace(state=str(state))
-    try:
-        node, digest, deterministic, accepted, split = get_or_build_node(node_request, limits)
-    except Refused as error:
-        _log_refusal(site, node_request, str(error))
-        refusal = add_site_name_and_version(encode_refusal(RUN_MISMATCH, str(error)), site.name)
-        # A refusal by a rule has no cause.
-        if node_request.data and error.__cause__ is not None:
-            append_error(site.folder, error.__cause__)
-            _flag_transient_or_data_fault(refusal, error)
-        return refusal, node_request.kept
-    with use_cudnn_determinism(deterministic), accept(*accepted):
-        return handle_with_node(node, digest, node_request, site, limits, split)
+    with capture_warnings_in_site_log(site.folder, is_new_run=node_request.kind == "query"):
+        try:
+            node, digest, deterministic, accepted, split = get_or_build_node(node_request, limits)
+        except Refused as error:
+            _log_refusal(site, node_request, str(error))
+            refusal = add_site_name_and_version(encode_refusal(RUN_MISMATCH, str(error)), site.name)
+            # A refusal by a rule has no cause.
+            if node_request.data and error.__cause__ is not None:
+                append_error(site.folder, error.__cause__)
+                _flag_transient_or_data_fault(refusal, error)
+            return refusal, node_request.kept
+        with use_cudnn_determinism(deterministic), accept(*accepted):
+            return handle_with_node(node, digest, node_request, site, limits, split)
 
 
 def handle_with_node(
@@ -160,18 +149,9 @@ def handle_with_node(
     limits: Limits = NO_LIMITS,
     split: SiteSplit | None = None,
 ) -> tuple[RecordDict, RecordDict]:
-    """Handle a message with an already built node, and convert errors to refusals.
+    """Handle a message as `answer` does, with a node that is built; convert errors to refusals.
 
-    Args:
-        node: The node that was built for the message's run.
-        digest: Digest of the node's run, which is compared with the server's.
-        node_request: The message, with the node's settings and stored records.
-        site: The site's name, folders and rules.
-        limits: The site's limits on what it releases.
-        split: The site's train/test split; None if it holds out no local rows.
-
-    Returns:
-        The content of the reply, and the records that the node stores until the next message.
+    `fedlocal.flower.node.build.BuiltNode` describes `node`, `digest` and `split`.
     """
     stored_records = RecordDict(dict(node_request.kept))
     try:
@@ -261,12 +241,7 @@ def _dispatch_request(
     the final model. Training and evaluation are refused if the local data are not the version that
     the server expects.
 
-    Args:
-        node: The node that was built for the message's run.
-        node_request: The message. The node's stored records in its `kept` are updated in place.
-        site: The site's name, folders and rules.
-        limits: The site's privacy restrictions.
-        split: The site's train/test split; None if it holds out no local rows.
+    The node's stored records in `node_request.kept` are updated in place.
     """
     content = node_request.content
     stored_records = node_request.kept
@@ -277,8 +252,13 @@ def _dispatch_request(
     outline = node.outline
     report = partial(_log_site_event, site)
     if node.data_digest:
-        history = _load_data_version_history(node, node_request)
-        num_rows = _count_client_examples(node.sim, node_request.partition)
+        # Masked and private runs refuse all changed data.
+        is_strict = node.is_masked or node.sim.account is not None
+        tracker = None if is_strict else get_or_create_file_tracker(node.sim)
+        history = DataHistory(read_run_token(content), node_request.state, stored_records, tracker)
+        num_rows = len(node.sim.clients.examples(node_request.partition))
+        if node.sim.client_test is not None:
+            num_rows += len(node.sim.client_test.rows[node_request.partition])
         if split is not None and node_request.kind == "query":
             status = split.handle_handshake(
                 node_request, node.data_digest, not history.is_empty, report
@@ -296,12 +276,10 @@ def _dispatch_request(
     if masker is not None and NEW_OFFER in content:
         return encode_masked_reply([], rotate_one_time_key(masker, stored_records))
     is_closing = CLOSING in content
-    if (
-        num_rows
-        and not is_closing
-        and content.config_records[DATA] != encode_data_size_and_version(num_rows, data_version)
-    ):
-        return encode_refusal(DATA_CHANGED, f"its data have changed, and now have {num_rows} rows")
+    if num_rows and not is_closing:
+        if content.config_records[DATA] != encode_data_size_and_version(num_rows, data_version):
+            reason = f"its data have changed, and now have {num_rows} rows"
+            return encode_refusal(DATA_CHANGED, reason)
     if split is not None and not is_closing:
         if not split.is_usable(node_request, node.data_digest):
             return encode_refusal(DATA_CHANGED, "it cannot tell which of its rows are held out")
@@ -363,24 +341,6 @@ def _log_site_event(site: OwnSite, text: str) -> None:
     append_event(site.folder, text)
 
 
-def _load_data_version_history(node: Node | MethodNode, node_request: NodeRequest) -> DataHistory:
-    """Load the history of the versions of local data that the node has used in this run."""
-    # Masked and private runs refuse all changed data.
-    file_tracker = (
-        None
-        if node.is_masked or node.sim.account is not None
-        else get_or_create_file_tracker(node.sim)
-    )
-    run = read_run_token(node_request.content)
-    return DataHistory(run, node_request.state, node_request.kept, file_tracker)
-
-
-def _count_client_examples(sim: AnySimulation, client: int) -> int:
-    """Count the examples of a client, including its held-out examples."""
-    held_out = 0 if sim.client_test is None else len(sim.client_test.rows[client])
-    return len(sim.clients.examples(client)) + held_out
-
-
 @dataclass(frozen=True)
 class StrategyResponder(Responder):
     """Handler of the server's requests to a node whose clients train with a `Strategy`."""
@@ -397,16 +357,18 @@ class StrategyResponder(Responder):
         round_number = (
             find_lr_schedule_round(node.sim, plan) + 1 if is_training else plan.round_index
         )
-        adopt_server_trace_status(node, content, round_number)
+        # Once any node has fallen back from traced to eager steps, all nodes do.
+        server_reason = "a node has stopped tracing" if EAGER in content else ""
+        node.sim.tracing.begin_round(round_number, round_number == node.sim.rounds, server_reason)
         response = _compute_response(node, task)
-        flag_eager_fallback_in_reply(node, content, response.reply)
+        # In a private or masked run, the flag could reveal something about the site's data.
+        is_private = node.sim.account is not None or node.sim.objective.private is not None
+        if not (EAGER in content or node.is_masked or is_private):
+            add_eager_fallback_flag(response.reply, node.sim.tracing)
         return response
 
     def save_models(self, task: SiteTask) -> None:
-        content = task.message.content
-        site = task.site
-        node = self._get_node_of_attempt(task)
-        save_final_models(node, task.store, task.request, content, site.name, Path(site.folder))
+        save_final_models(self._get_node_of_attempt(task), task)
 
     def _get_node_of_attempt(self, task: SiteTask) -> Node:
         """Return the node, reseeded after a restart, and for each run that uses its key."""
@@ -427,16 +389,15 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
         return Response(encode_reply([*map(encode_score, scores)]), scores=scores)
     masked_sum = masker and open_masked_sum_session(masker, node, node_request, request)
     if node_request.kind == "evaluate":
-        return Response(
-            _encode_vector_reply(node, request, node.compute_start_models(store, delivery))
-        )
+        models = node.compute_start_models(store, delivery)
+        return Response(_encode_vector_reply(node, request, models))
     positions = read_batch_positions(node_request.content, node.sim.batch_order)
     if limits.least_rows and get_site_dp_mechanism(node) is None:
         check_min_rows_per_train_loss(node.sim, delivery.plan, positions, limits.least_rows)
     if masked_sum:
         check_secure_aggregation_weights(masked_sum, request, limits)
     if masked_sum and site.folder:
-        if begin_masked_round(masked_sum, store, request, node_request.content, site.folder):
+        if begin_masked_round(masked_sum, task):
             node = replace(node, resets_corrections=True)
     if delivery.plan.gradients_only:
         gradients = node.compute_gradients(store, delivery)
@@ -445,11 +406,10 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
         return Response(_encode_vector_reply(node, request, gradients))
     with charge_steps_to_privacy_budget(node, store, request, limits):
         states, uploads = node.train(store, delivery, positions)
-    reply = (
-        masked_sum.mask_uploads(uploads)
-        if masked_sum
-        else _encode_upload_reply(node, request, uploads)
-    )
+    if masked_sum:
+        reply = masked_sum.mask_uploads(uploads)
+    else:
+        reply = _encode_upload_reply(node, request, uploads)
     losses = () if uploads is None or node.sim.objective.private else uploads.loss.tolist()
     return Response(reply, states, losses)
 
@@ -480,24 +440,3 @@ def _encode_vector_reply(node: Node, train_request: TrainRequest, vectors: Tenso
             for client, vector in zip(plan.members, vectors, strict=True)
         ]
     )
-
-
-def flag_eager_fallback_in_reply(node: Node, request: RecordDict, reply: RecordDict) -> None:
-    """Flag in a node's reply that the node has fallen back from traced to eager training steps.
-
-    The flag is omitted if the `request` already has it. It is also omitted with differential
-    privacy or secure aggregation, where it could reveal something about the site's data.
-    """
-    is_private = node.sim.account is not None or node.sim.objective.private is not None
-    if not (EAGER in request or node.is_masked or is_private):
-        add_eager_fallback_flag(reply, node.sim.tracing)
-
-
-def adopt_server_trace_status(node: Node, request: RecordDict, round_number: int) -> None:
-    """Update a node's tracing status at the start of a round, from the server's request.
-
-    Traced steps replay a recorded graph of the training step; eager steps run the Python code. If
-    the request says that tracing has stopped in the run, this node switches to eager steps too.
-    """
-    server_reason = "a node has stopped tracing" if EAGER in request else ""
-    node.sim.tracing.begin_round(round_number, round_number == node.sim.rounds, server_reason)

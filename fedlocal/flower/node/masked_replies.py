@@ -1,7 +1,6 @@
 """A node's replies in a run with secure aggregation."""
 
 import json
-from collections.abc import Collection
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -13,10 +12,9 @@ from torch import Tensor
 
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node.method_node import MethodNode
-from fedlocal.flower.node.node import Node, StaleError
+from fedlocal.flower.node.node import Node, SiteTask, StaleError
 from fedlocal.flower.node.private_site import has_secret_dp_noise
 from fedlocal.flower.node.request import NodeRequest, OwnSite, read_original_and_lost_sites
-from fedlocal.flower.node.store import NodeStore
 from fedlocal.flower.protocol.handshake import read_run_token
 from fedlocal.flower.protocol.records import NO_ROUND, TrainRequest, read_restart_seed
 from fedlocal.flower.protocol.refusals import OUT_OF_RANGE, Declined, Refused, encode_refusal
@@ -210,26 +208,15 @@ def check_secure_aggregation_weights(
             " give strategy.weights=uniform or privacy=example"
         )
     if limits.fixed_weights:
-        enforce_fixed_aggregation_weights(limits.folder, session.masker.roster, weights)
+        _enforce_fixed_aggregation_weights(limits.folder, session.masker.roster, weights)
 
 
-def begin_masked_round(
-    session: MaskedSumSession,
-    store: NodeStore,
-    request: TrainRequest,
-    content: RecordDict,
-    node_folder: str,
-) -> bool:
+def begin_masked_round(session: MaskedSumSession, task: SiteTask) -> bool:
     """Record a secure aggregation round on disk; return whether to reset the control variates.
 
-    They are reset if sites have dropped out since the clients last trained.
-
-    Args:
-        session: The validated secure aggregation request.
-        store: The stored states of the node's clients.
-        request: The decoded training request.
-        content: The server's raw message, which lists the sites that have dropped out.
-        node_folder: The folder with the site's history of sums.
+    They are reset if sites have dropped out since the clients last trained. Two sums of the same
+    round over different sets of sites would reveal an update by subtraction, and the record lets
+    the site refuse the second sum.
 
     Raises:
         Declined: Subtracting this sum from an earlier one would reveal the update of a site that
@@ -237,55 +224,18 @@ def begin_masked_round(
     """
     node = session.node
     roster = session.masker.roster
-    original_sites, lost = read_original_and_lost_sites(content)
+    request = task.request
+    original_sites, lost = read_original_and_lost_sites(task.message.content)
     if lost and has_full_batch_client(node.sim, node.clients):
         raise Declined(FULL_BATCH_REASON)
-    last_round_with_others = check_and_record_masked_round(
-        node_folder, node, request, roster, original_sites or roster.keys, store.find_last_round()
-    )
-    # Control variates that were computed with other sites do not add up to the server's.
-    return bool(lost and request.delivery.counted_rounds.max() <= last_round_with_others)
-
-
-def check_and_record_masked_round(
-    node_folder: str,
-    node: Node,
-    request: TrainRequest,
-    roster: Roster,
-    original_sites: Collection[str],
-    last_round: int,
-) -> int:
-    """Record on disk that the site contributes to a round's secure aggregation sum.
-
-    Two sums of the same round over different sets of sites would reveal an update by subtraction.
-    This history lets the site refuse the second sum.
-
-    Args:
-        node_folder: The node's folder.
-        node: The node.
-        request: The request of the round.
-        roster: The sites of the sum.
-        original_sites: The sites with which the run began.
-        last_round: The last round that the node has trained; used only if the run has no history
-            file yet.
-
-    Returns:
-        The last round in which the sum covered a different set of sites; `NO_ROUND` for none.
-
-    Raises:
-        Declined: The site has already contributed to this round with a different set of sites, or
-            to an identical first round of another run with a site that is now absent.
-    """
-    path = Path(node_folder, MASKED_SUMS, f"run-{request.run}.json")
+    last_round = task.store.find_last_round()
+    path = Path(task.site.folder, MASKED_SUMS, f"run-{request.run}.json")
     index = request.delivery.plan.round_index
     if path.exists():
         record = _load_aggregation_history(path)
     else:
-        record = {
-            "start": _digest_seed_or_initial_weights(node),
-            "first": [*original_sites],
-            "sites": [*original_sites],
-        }
+        first = [*(original_sites or roster.keys)]
+        record = {"start": _digest_seed_or_initial_weights(node), "first": first, "sites": first}
         record |= {"last": last_round, "last_with_others": NO_ROUND}
         if index == 0 and not has_secret_dp_noise(node):
             _check_first_round_not_replayed(path.parent, record["start"], roster)
@@ -294,10 +244,11 @@ def check_and_record_masked_round(
     if index <= record["last_with_others"]:
         raise Declined(f"it has already answered round {index + 1} in a sum over other sites")
     _save_aggregation_history(path, record | {"last": max(index, record["last"])})
-    return record["last_with_others"]
+    # Control variates that were computed with other sites do not add up to the server's.
+    return bool(lost and request.delivery.counted_rounds.max() <= record["last_with_others"])
 
 
-def enforce_fixed_aggregation_weights(
+def _enforce_fixed_aggregation_weights(
     node_folder: str, roster: Roster, weights: FloatArray
 ) -> None:
     """Raise Declined if a secure sum's aggregation weights differ from those used before.
@@ -325,10 +276,7 @@ def _check_first_round_not_replayed(folder: Path, start_digest: str, roster: Ros
 
     The difference between the two secure sums would reveal the absent site's update.
 
-    Args:
-        folder: The folder with the site's records of earlier runs.
-        start_digest: Hash of the new run's seed, or with full batches of its initial weights.
-        roster: The sites of the new run.
+    `folder` has the site's records of earlier runs.
     """
     for earlier in map(_load_aggregation_history, folder.glob("run-*.json")):
         if earlier["start"] == start_digest and (lost := {*earlier["first"]} - {*roster.keys}):

@@ -4,17 +4,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
 from traceback import print_exception
 
 from torch import nn
 
-from fedlocal.builders.preprocessing import ImageFormat
 from fedlocal.data.lazy.examples import is_data_loading_error
-from fedlocal.data.tables.preparation import Preparation
 from fedlocal.flower.limits.required_settings import check_round_plan_allowed
 from fedlocal.flower.node.models import write_models
-from fedlocal.flower.node.node import LostError, Responder, Response, SiteTask
+from fedlocal.flower.node.node import BaseNode, LostError, Responder, Response, SiteTask
 from fedlocal.flower.node.store import NodeStore
 from fedlocal.flower.protocol.method_payloads import (
     EMPTY_PAYLOAD,
@@ -44,26 +41,8 @@ from fedlocal.utils.checks import MethodError
 
 
 @dataclass(frozen=True, eq=False)
-class MethodNode(Responder):
-    """Trains and evaluates one node's clients with a `fedlocal.Method`.
-
-    Attributes:
-        sim: The run, as built on this node.
-        clients: Sorted ids of the node's clients, [n].
-        outline: JSON summary of the local data's columns and classes, for the handshake.
-        data_digest: Hash of the local data, which never leaves the node; "" without local data.
-        preprocessing: Preprocessing of the node's table; None for other data.
-        is_masked: Whether the run uses secure aggregation.
-        image_format: Size and scaling of the node's images; None for other data.
-    """
-
-    sim: MethodSimulation
-    clients: IntArray
-    outline: str = ""
-    data_digest: str = ""
-    preprocessing: Preparation | None = None
-    is_masked: bool = False
-    image_format: ImageFormat | None = None
+class MethodNode(BaseNode[MethodSimulation], Responder):
+    """Trains and evaluates one node's clients with a `fedlocal.Method`."""
 
     @cached_property
     def _runner(self) -> ClientRunner:
@@ -79,15 +58,9 @@ class MethodNode(Responder):
     def _train_clients(
         self, request: TrainRequest, store: NodeStore, positions: IntArray | None
     ) -> Response:
-        """Train the requested clients; return their updates, new states and losses.
-
-        Args:
-            request: The server's request.
-            store: The stored client states.
-            positions: Each client's position in its batch sequence; None with `batch_order=round`.
-        """
+        """Train the requested clients from these `positions` in their batch sequences, if any."""
         plan = request.delivery.plan
-        index = request.delivery.plan.round_index
+        index = plan.round_index
         payloads = []
         steps = RoundSteps(index, plan.first_step, int(plan.steps.max(initial=1)))
         states = dict[StateKey, bytes]()
@@ -119,14 +92,10 @@ class MethodNode(Responder):
         return Response(encode_reply(payloads), scores=client_scores)
 
     def save_models(self, task: SiteTask) -> None:
-        request = task.request
-        content = task.message.content
-        site = task.site.name
-        home = Path(task.site.folder)
-        members = self._decode_client_inputs(request, task.store)
+        members = self._decode_client_inputs(task.request, task.store)
         models = (self._load_model(*member) for member in members)
         parts = ((model, list_trainable_param_names(model), {}) for model in models)
-        write_models(parts, self.sim.keeps_models, self, request, content, site, home)
+        write_models(parts, self.sim.keeps_models, self, task)
 
     def _load_model(self, client: int, model: Packed, stored: Packed | None) -> nn.Module:
         """Return the global model, or the client's personal model if the message has none."""

@@ -3,12 +3,11 @@
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from flwr.app import RecordDict
 from torch import Tensor, nn
 
-from fedlocal.flower.node.node import Node
+from fedlocal.flower.node.node import BaseNode, Node, SiteTask
 from fedlocal.flower.node.store import NodeStore
 from fedlocal.flower.protocol.records import (
     CLOSING,
@@ -29,42 +28,25 @@ from fedlocal.utils.files.run_layout import IMAGE_FORMAT, PREPARATION, SCORING
 from fedlocal.utils.text import escape_control_characters
 from fedlocal.vectors.trees import take
 
-if TYPE_CHECKING:
-    from fedlocal.flower.node.method_node import MethodNode
-
 MODELS = "models"
 # Characters that are kept of a run's name.
 MAX_NAME_LENGTH = 60
 
 
-def save_final_models(
-    node: Node,
-    store: NodeStore,
-    request: TrainRequest,
-    content: RecordDict,
-    site: str,
-    node_folder: Path,
-) -> None:
-    """Save the final global model, or the clients' personal models, in the node's folder.
-
-    Args:
-        node: The node that has received the server's last message of the run.
-        store: The node's stored client states, from which personal models are computed.
-        request: The decoded message, which names the clients and the round.
-        content: The message's records. If they hold no global model, personal models are saved.
-        site: The site's name, for the model's metadata.
-        node_folder: The node's folder, under whose `models/` the files are written.
+def save_final_models(node: Node, task: SiteTask) -> None:
+    """Save the global model of the closing message, or else the clients' personal models.
 
     Raises:
         KeyError, ValueError: The message is broken.
         LostError: The node has lost its clients' states.
     """
     sim = node.sim
-    layout = node.sim.objective.layout
-    plan = request.delivery.plan
+    layout = sim.objective.layout
+    content = task.message.content
+    plan = task.request.delivery.plan
     is_personalized = GLOBAL_MODEL not in content
     if is_personalized:
-        rows = _compute_personal_models(node, store, request)
+        rows = _compute_personal_models(node, task.store, task.request)
     else:
         rows = [decode_global_model(sim, content, plan.round_index)] * len(plan.members)
     trained = sorted({name for spec in layout for name in spec.names} - layout.shared.held)
@@ -76,17 +58,14 @@ def save_final_models(
         )
         for shared, parts in rows
     )
-    write_models(models, is_personalized, node, request, content, site, node_folder)
+    write_models(models, is_personalized, node, task)
 
 
 def write_models(
     models: Iterable[tuple[nn.Module, Sequence[str], Mapping[str, Tensor]]],
     is_personalized: bool,
-    node: Node | MethodNode,
-    request: TrainRequest,
-    content: RecordDict,
-    site: str,
-    node_folder: Path,
+    node: BaseNode[Any],
+    task: SiteTask,
 ) -> None:
     """Write a run's final models, with their preprocessing, to `models/RUN/` in a node's folder.
 
@@ -97,18 +76,16 @@ def write_models(
             weight changes of layers into which adapters were merged.
         is_personalized: Whether these are the clients' personal models.
         node: The node, which knows the preprocessing of its data.
-        request: The server's decoded last message of the run, which names the clients and the
-            round.
-        content: The records of that message, with the run's name and privacy guarantee.
-        site: Name of the site.
-        node_folder: The node's folder.
+        task: The closing message, with the run's name, round and privacy guarantee.
     """
+    request = task.request
     plan = request.delivery.plan
-    closing = content.config_records[CLOSING]
-    folder = _choose_model_folder(node_folder / MODELS, str(closing["name"]), request.run)
-    config = _select_prediction_config(
-        build_run_metadata(compose(request.run_spec.overrides))["config"]
-    )
+    closing = task.message.content.config_records[CLOSING]
+    folder = _choose_model_folder(Path(task.site.folder, MODELS), str(closing["name"]), request.run)
+    settings = build_run_metadata(compose(request.run_spec.overrides))["config"]
+    # Prediction needs no other settings. The seed must be left out, since it would reveal DP noise.
+    reading = {key: settings["dataset"].get(key) for key in ("header", "encoding", "decimal")}
+    config = {"model": settings["model"], "loss": settings.get("loss"), "dataset": reading}
     guarantee = None
     if "epsilon" in closing:
         guarantee = UNPROTECTED if is_personalized else get_dp_guarantee(closing)
@@ -120,7 +97,7 @@ def write_models(
     for client, model in zip(members, models, strict=True):
         metadata = SiteModelInfo(
             run=request.run,
-            site=site,
+            site=task.site.name,
             clients=members if is_shared else [client],
             round=plan.round_index,
             is_finished=bool(closing["finished"]),
@@ -131,30 +108,14 @@ def write_models(
         write_site_model(model_folder, *model, inputs, metadata, guarantee)
         if is_shared:
             break
-    print(
-        escape_control_characters(f"the model after round {plan.round_index} is in {folder}"),
-        flush=True,
-    )
-
-
-def _select_prediction_config(config: dict[str, Any]) -> dict[str, Any]:
-    """Return the model, loss and file parsing settings of a run, to save with a trained model.
-
-    Prediction needs no others. The seed must be left out, since it would reveal the DP noise.
-    """
-    reading = {key: config["dataset"].get(key) for key in ("header", "encoding", "decimal")}
-    return {"model": config["model"], "loss": config.get("loss"), "dataset": reading}
+    notice = f"the model after round {plan.round_index} is in {folder}"
+    print(escape_control_characters(notice), flush=True)
 
 
 def _compute_personal_models(
     node: Node, store: NodeStore, request: TrainRequest
 ) -> list[tuple[Tensor, LocalParts]]:
-    """Compute the final personal model of each client that the server's request names.
-
-    Returns:
-        For each client, a pair: its values of the federated parameters as a flat vector, [P], and
-        its client-only parameters and module buffers.
-    """
+    """Return each requested client's federated parameters, [P], and its client-only parts."""
     sim = node.sim
     plan = request.delivery.plan
     members = node.receive_broadcast(store, request.delivery)

@@ -1,7 +1,7 @@
 """Train the clients of one node, so that the server counts each client round exactly once.
 
-A request names the round from whose state each client continues; see `node_store.py`. Only the
-states of a round's members are read and move to the run's device.
+A request names the round from whose state each client continues; see `store.py`. Only the states of
+a round's members are read and move to the run's device.
 """
 
 from collections.abc import Sequence
@@ -21,6 +21,7 @@ from fedlocal.flower.node.request import NodeRequest, OwnSite
 from fedlocal.flower.node.store import MODEL, DamagedState, NodeStore, States
 from fedlocal.flower.protocol.records import CLIENT, NO_ROUND, Delivery, StateKey, TrainRequest
 from fedlocal.flower.secure.masks import Masker
+from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.cohorts.population import BroadcastReceivers
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.messages.packing import ALIGNMENT
@@ -42,27 +43,36 @@ class LostError(ValueError):
 
 
 @dataclass(frozen=True, eq=False)
-class Node:
-    """Trains and evaluates one Flower node's clients; their states are in a `NodeStore`.
+class BaseNode[Sim: AnySimulation]:
+    """The run, clients and local data of one Flower node, for either kind of method.
 
     Attributes:
-        sim: The run's model, data and strategy, built as for a simulation in one process.
+        sim: The run's model, data and method, built as for a simulation in one process.
         clients: Ids of its clients, sorted, [n].
         outline: JSON summary of its data's columns, classes and scaling, on which all nodes agree.
         data_digest: Digest of its local data, which never leaves the node; "" without local data.
         preprocessing: Preprocessing of its table; None for other data.
-        image_format: Size and scaling of its images; None for other data.
-        resets_corrections: Whether the clients continue with their initial control variates.
         is_masked: Whether the run uses secure aggregation.
+        image_format: Size and scaling of its images; None for other data.
     """
 
-    sim: Simulation
+    sim: Sim
     clients: IntArray
     outline: str = ""
     data_digest: str = ""
     preprocessing: Preparation | None = None
     is_masked: bool = False
     image_format: ImageFormat | None = None
+
+
+@dataclass(frozen=True, eq=False)
+class Node(BaseNode[Simulation]):
+    """Trains and evaluates a node's clients with a `Strategy`; their states are in a `NodeStore`.
+
+    Attributes:
+        resets_corrections: Whether the clients continue with their initial control variates.
+    """
+
     resets_corrections: bool = False
 
     @property
@@ -74,7 +84,7 @@ class Node:
     @cached_property
     def initial_client_state(self) -> ClientState:
         """A client's state before its first round, in host memory."""
-        return _to_host(self.sim.init_client_state())
+        return tree_map(Tensor.cpu, self.sim.init_client_state())
 
     @cached_property
     def initial_global_model(self) -> Tree:
@@ -84,17 +94,15 @@ class Node:
         compressor's reference vector (its shift) is included.
         """
         first, _ = self.sim.messages.whole.sample
-        return _to_host(first) if self.sim.messages.can_send_deltas else ()
+        return tree_map(Tensor.cpu, first) if self.sim.messages.can_send_deltas else ()
 
     def train(
         self, store: NodeStore, delivery: Delivery, positions: IntArray | None = None
     ) -> tuple[States, Upload | None]:
         """Decode the server's broadcast, and train the requested clients for one round.
 
-        Args:
-            store: The node's states, which are not changed.
-            delivery: The round plan and the global models.
-            positions: Each client's position in its batch sequence; None with `batch_order=round`.
+        The `store` is not changed. `positions` has each client's position in its batch sequence; it
+        is None with `batch_order=round`.
 
         Returns:
             The new states, and the clients' stacked uploads (None if no client is requested).
@@ -130,9 +138,8 @@ class Node:
             unpack_model(self.sim.messages.model, data, int(row), plan.round_index, like)
             for data, row in zip(delivery.payloads, delivery.model_indices, strict=True)
         ]
-        return self._build_receivers(
-            store, delivery, Broadcast(_stack_rows(*models), (), ())
-        ).compute_gradients()
+        broadcast = Broadcast(_stack_rows(*models), (), ())
+        return self._build_receivers(store, delivery, broadcast).compute_gradients()
 
     def compute_start_models(self, store: NodeStore, delivery: Delivery) -> Tensor:
         """Return the model from which each requested client would start the next round, [S, P]."""
@@ -163,18 +170,13 @@ class Node:
     def _decode_broadcast(self, store: NodeStore, delivery: Delivery) -> Broadcast:
         """Decode a request's payloads into one broadcast with stacked global models, [R, P]."""
         index = delivery.plan.round_index
-        broadcasts = [
-            unpack_broadcast(
-                self.sim,
-                data,
-                row,
-                index,
-                None
-                if delivery.has_full_models
-                else self._read_global_model(store, row, index - 1),
-            )
-            for data, row in zip(delivery.payloads, delivery.model_indices.tolist(), strict=True)
-        ]
+        is_whole = delivery.has_full_models
+        broadcasts = []
+        for data, row in zip(delivery.payloads, delivery.model_indices.tolist(), strict=True):
+            previous = None if is_whole else self._read_global_model(store, row, index - 1)
+            broadcasts.append(unpack_broadcast(self.sim, data, row, index, previous))
+            # The previous model must not add to the peak memory of the stack below.
+            del previous
         models = tree_map(_stack_rows, *(one.model for one in broadcasts))
         control = map_control_variates(_stack_rows, *(one.correction for one in broadcasts))
         return broadcasts[0]._replace(model=models, correction=control)
@@ -216,49 +218,6 @@ class Node:
 
     def _to_device(self, tree: Tree) -> Tree:
         return tree_map(lambda t: t.to(self.sim.start.device), tree)
-
-
-def _pack_states(kind: str, ids: IntArray, round_index: int, stacked: Tree) -> States:
-    """Serialize each row of stacked states as the bytes of its tensors, one after the other."""
-    arrays = [leaf.detach().cpu().numpy() for leaf in leaves(stacked)]
-    return {
-        (kind, one, round_index): b"".join(array[row].tobytes() for array in arrays)
-        for row, one in enumerate(ids.tolist())
-    }
-
-
-def _unpack_states(rows: Sequence[bytes | None], initial: Tree) -> Tree:
-    """Stack serialized states that have the shapes of `initial`, which stands in for None."""
-    size = sum(leaf.nbytes for leaf in leaves(initial))
-    if any(len(data) != size for data in rows if data is not None):
-        raise DamagedState("this node has stored a state that does not fit the run")
-    offset = 0
-
-    def stack_leaf(like: Tensor) -> Tensor:
-        nonlocal offset
-        stacked = like.new_empty((len(rows), *like.shape))
-        fresh = like.detach().numpy()
-        for row, data in enumerate(rows):
-            stored = fresh if data is None else np.frombuffer(data, fresh.dtype, fresh.size, offset)
-            stacked.numpy()[row] = stored.reshape(fresh.shape)
-        offset += like.nbytes
-        return stacked
-
-    return tree_map(stack_leaf, initial)
-
-
-def _stack_rows(*rows: Tensor) -> Tensor:
-    """Stack tensors along a new first dimension, like `torch.stack`.
-
-    A single contiguous, memory-aligned tensor is returned as a view, which saves a copy.
-    """
-    is_like_new = rows[0].is_contiguous() and rows[0].data_ptr() % ALIGNMENT == 0
-    return rows[0][None] if len(rows) == 1 and is_like_new else torch.stack(rows)
-
-
-def _to_host(tree: Tree) -> Tree:
-    """Return a nested structure of tensors with every tensor on the CPU."""
-    return tree_map(Tensor.cpu, tree)
 
 
 class SiteTask(NamedTuple):
@@ -307,3 +266,41 @@ class Responder(Protocol):
     def save_models(self, task: SiteTask) -> None:
         """Save the final global model, or the clients' personal models, in the site's folder."""
         ...
+
+
+def _pack_states(kind: str, ids: IntArray, round_index: int, stacked: Tree) -> States:
+    """Serialize each row of stacked states as the bytes of its tensors, one after the other."""
+    arrays = [leaf.detach().cpu().numpy() for leaf in leaves(stacked)]
+    return {
+        (kind, one, round_index): b"".join(array[row].tobytes() for array in arrays)
+        for row, one in enumerate(ids.tolist())
+    }
+
+
+def _unpack_states(rows: Sequence[bytes | None], initial: Tree) -> Tree:
+    """Stack serialized states that have the shapes of `initial`, which stands in for None."""
+    size = sum(leaf.nbytes for leaf in leaves(initial))
+    if any(len(data) != size for data in rows if data is not None):
+        raise DamagedState("this node has stored a state that does not fit the run")
+    offset = 0
+
+    def stack_leaf(like: Tensor) -> Tensor:
+        nonlocal offset
+        stacked = like.new_empty((len(rows), *like.shape))
+        fresh = like.detach().numpy()
+        for row, data in enumerate(rows):
+            stored = fresh if data is None else np.frombuffer(data, fresh.dtype, fresh.size, offset)
+            stacked.numpy()[row] = stored.reshape(fresh.shape)
+        offset += like.nbytes
+        return stacked
+
+    return tree_map(stack_leaf, initial)
+
+
+def _stack_rows(*rows: Tensor) -> Tensor:
+    """Stack tensors along a new first dimension, like `torch.stack`.
+
+    A single contiguous, memory-aligned tensor is returned as a view, which saves a copy.
+    """
+    is_like_new = rows[0].is_contiguous() and rows[0].data_ptr() % ALIGNMENT == 0
+    return rows[0][None] if len(rows) == 1 and is_like_new else torch.stack(rows)

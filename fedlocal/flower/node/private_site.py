@@ -109,12 +109,8 @@ def check_run_supports_dp_accounting(sim: AnySimulation, table: Dataset, limits:
 def enable_site_dp_sgd(node: Node, client: int, table: Dataset | None, limits: Limits) -> Node:
     """Return a copy of the node that trains with DP-SGD, calibrated for the site's row count.
 
-    Args:
-        node: The node, which must hold exactly one client.
-        client: The id of that client.
-        table: The real rows if the site has a privacy budget, since `node` then holds only
-            placeholder rows; otherwise None.
-        limits: The site's privacy restrictions, by which its remaining budget is looked up.
+    The node must hold exactly this `client`. `table` has the real rows if the site has a privacy
+    budget, since `node` then holds only placeholder rows; otherwise it is None.
     """
     if node.clients.tolist() != [client]:
         raise Declined("each site is one client, so K must be the number of sites")
@@ -142,11 +138,8 @@ def enable_site_dp_sgd(node: Node, client: int, table: Dataset | None, limits: L
         allowance=None if table is None else StepAllowance(),
     )
     sim = replace(sim, objective=replace(objective, private=private), runtime=Loop())
-    return replace(
-        node,
-        sim=sim,
-        outline=add_dp_settings_to_summary(node.outline, site_noise, remaining_budget),
-    )
+    outline = add_dp_settings_to_summary(node.outline, site_noise, remaining_budget)
+    return replace(node, sim=sim, outline=outline)
 
 
 def apply_requested_noise_increase(node: Node, content: RecordDict, limits: Limits) -> Node:

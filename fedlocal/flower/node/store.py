@@ -154,7 +154,7 @@ def open_file_store(
             else:
                 database.executescript(f"BEGIN; {_TABLE}; PRAGMA user_version = {FORMAT}")
                 store.write(read_first(), ())
-                delete_expired_state_files(folder)
+                _delete_expired_state_files(folder)
             yield store
     except sqlite3.DatabaseError as error:
         # Its subclasses report a full disk, or a wrong use.
@@ -182,11 +182,11 @@ def save_records(records: RecordDict, path: Path) -> None:
     members[CONFIGS] = np.array(json.dumps(configs))
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     if not path.exists():
-        delete_expired_state_files(path.parent)
+        _delete_expired_state_files(path.parent)
     write_atomically(path, lambda draft: np.savez(draft, **members))
 
 
-def delete_expired_state_files(folder: Path) -> None:
+def _delete_expired_state_files(folder: Path) -> None:
     """Delete the files in a node's state folder that were last modified over 30 days ago."""
     for file in (*folder.glob("*.npz"), *folder.glob("*.sqlite"), *folder.glob("*.sqlite-journal")):
         if time() - file.stat().st_mtime > RETENTION_SECONDS:
@@ -199,27 +199,21 @@ def load_records(path: Path) -> RecordDict:
     Raises:
         DamagedState: The file is damaged.
     """
+    if not path.exists():
+        return RecordDict()
     try:
-        return _read_records(path) if path.exists() else RecordDict()
+        with (
+            wrap_parse_errors(path, "the state of a node"),
+            path.open("rb") as file,
+            np.load(file) as archive,
+        ):
+            configs = upgrade("node", json.loads(str(archive[CONFIGS])), path)
+            arrays: dict[str, ArrayRecord] = {name: ArrayRecord() for name in configs.pop(ARRAYS)}
+            for member_name in set(archive.files) - {CONFIGS}:
+                name, _, key = member_name.partition("/")
+                arrays[name][key] = Array(archive[member_name])
     except FileRefused as error:
         raise DamagedState(str(error)) from error
-
-
-def _read_records(path: Path) -> RecordDict:
-    """Parse a node's .npz state file into Flower records; raise FileRefused if it is invalid."""
-    with (
-        wrap_parse_errors(path, "the state of a node"),
-        path.open("rb") as file,
-        np.load(file) as archive,
-    ):
-        configs = upgrade("node", json.loads(str(archive[CONFIGS])), path)
-        arrays: dict[str, ArrayRecord] = {name: ArrayRecord() for name in configs.pop(ARRAYS)}
-        for member_name in set(archive.files) - {CONFIGS}:
-            name, _, key = member_name.partition("/")
-            arrays[name][key] = Array(archive[member_name])
-    records = RecordDict()
-    for name, values in configs.items():
-        records[name] = ConfigRecord(values)
-    for name, record in arrays.items():
-        records[name] = record
+    records = RecordDict({name: ConfigRecord(values) for name, values in configs.items()})
+    records.update(arrays)
     return records

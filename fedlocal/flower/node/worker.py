@@ -5,6 +5,8 @@ load its data again. `call_in_worker` runs a function in a worker that has done 
 worker is only a cache: all of its content can be recomputed, and it may end between two calls.
 Linux's /proc tells which node it belongs to, and whether that is alive. No third-party library is
 imported here, since every message pays for it.
+
+The worker is this module, run as `python -m fedlocal.flower.node.worker FOLDER TICKET READY`.
 """
 
 import faulthandler
@@ -44,6 +46,92 @@ NODE_PROGRAMS = ("flower-supernode", "flower-superexec")
 _PROTOCOL_VERSION = 2
 
 WATCH_SECONDS = 0.5
+
+
+def call_in_worker(
+    folder: Path | None,
+    entry: str,
+    *args: Any,
+    idle_seconds: float = 1800.0,
+    node: ProcessIdentity | None = None,
+) -> Any:
+    """Call `module:function` in the node's long-lived worker process, and return its result.
+
+    A worker is started when there is none, or when the present one belongs to another node or
+    imports from other paths. It serves one call at a time and ends with its node. Arguments and
+    result are pickled: with NumPy arrays and plain values the caller needs no torch.
+
+    Args:
+        folder: Folder of the worker's socket, key and log, accessible to this user only. None: run
+            the function in this process, as on systems without /proc.
+        entry: `module:function`, importable under the caller's `sys.path`.
+        *args: Arguments of the function.
+        idle_seconds: Seconds without a call after which the worker ends.
+        node: Process that the worker must not outlive; by default the caller's SuperNode.
+
+    Raises:
+        Exception: Exception of the function, with the worker's traceback as a note.
+        WorkerError: The worker ended during the call; the next call starts a new one.
+        PermissionError: The folder is accessible to others.
+        ValueError: The folder's path is too long for a socket.
+    """
+    if folder is None or not PROC.is_dir():
+        return resolve_name(entry)(*args)
+    path = tuple(os.path.abspath(directory) for directory in sys.path)
+    worker = WorkerSpec(node or find_node_process(), path, idle_seconds)
+    request = _pickle_in_parts((entry, args))
+    with _lock_worker(_create_private_folder(folder)):
+        with _connect_to_worker(folder, worker) or _start_worker(folder, worker) as connection:
+            try:
+                _send_pickle(connection, request)
+                has_succeeded, value = _receive_pickle(connection)
+            except (*DISCONNECT_ERRORS, pickle.UnpicklingError) as error:
+                raise WorkerError(
+                    "the worker ended in the middle of a call, perhaps killed for lack of memory;"
+                    f" its last output is in {folder / LOG_FILE}, and the next call starts a new"
+                    " worker"
+                ) from error
+    if not has_succeeded:
+        raise value
+    return value
+
+
+@contextmanager
+def echo_worker_log(folder: Path | None) -> Iterator[None]:
+    """Print the output that the folder's worker logs during the block, once the block ends."""
+    log = None if folder is None else folder / LOG_FILE
+    start_offset = log.stat().st_size if log is not None and log.is_file() else 0
+    yield
+    if log is not None and log.is_file():
+        with log.open("rb") as file:
+            file.seek(start_offset)
+            print(file.read().decode(errors="replace"), end="", flush=True)
+
+
+class WorkerError(RuntimeError):
+    """The worker could not be started, or ended during a call."""
+
+
+@dataclass(frozen=True)
+class WorkerSpec:
+    """Start parameters of the background process that keeps a node's model and data loaded.
+
+    A running worker is replaced if a caller needs different parameters.
+
+    Attributes:
+        node: The process that the worker must not outlive.
+        path: The worker's module search path.
+        idle_seconds: Seconds without a call after which the worker ends.
+    """
+
+    node: ProcessIdentity
+    path: tuple[str, ...]
+    idle_seconds: float
+
+    @property
+    def ticket(self) -> bytes:
+        """The start parameters as JSON, equal for callers that may share a worker."""
+        return json.dumps([self.node, self.path, self.idle_seconds, _PROTOCOL_VERSION]).encode()
 
 
 class ProcessIdentity(NamedTuple):
@@ -107,73 +195,7 @@ def _read_proc_stat(pid: int) -> list[str]:
     return stat.rpartition(")")[2].split()
 
 
-class WorkerError(RuntimeError):
-    """The worker could not be started, or ended during a call."""
-
-
-@dataclass(frozen=True)
-class WorkerSpec:
-    """Start parameters of the background process that keeps a node's model and data loaded.
-
-    A running worker is replaced if a caller needs different parameters.
-
-    Attributes:
-        node: The process that the worker must not outlive.
-        path: The worker's module search path.
-        idle_seconds: Seconds without a call after which the worker ends.
-    """
-
-    node: ProcessIdentity
-    path: tuple[str, ...]
-    idle_seconds: float
-
-    @property
-    def ticket(self) -> bytes:
-        """The start parameters as JSON, equal for callers that may share a worker."""
-        return json.dumps([self.node, self.path, self.idle_seconds, _PROTOCOL_VERSION]).encode()
-
-
-def call_in_worker(
-    folder: Path | None,
-    entry: str,
-    *args: Any,
-    idle_seconds: float = 1800.0,
-    node: ProcessIdentity | None = None,
-) -> Any:
-    """Call `module:function` in the node's long-lived worker process, and return its result.
-
-    A worker is started when there is none, or when the present one belongs to another node or
-    imports from other paths. It serves one call at a time and ends with its node. Arguments and
-    result are pickled: with NumPy arrays and plain values the caller needs no torch.
-
-    Args:
-        folder: Folder of the worker's socket, key and log, accessible to this user only. None: run
-            the function in this process, as on systems without /proc.
-        entry: `module:function`, importable under the caller's `sys.path`.
-        *args: Arguments of the function.
-        idle_seconds: Seconds without a call after which the worker ends.
-        node: Process that the worker must not outlive; by default the caller's SuperNode.
-
-    Raises:
-        Exception: Exception of the function, with the worker's traceback as a note.
-        WorkerError: The worker ended during the call; the next call starts a new one.
-        PermissionError: The folder is accessible to others.
-        ValueError: The folder's path is too long for a socket.
-    """
-    if folder is None or not PROC.is_dir():
-        return resolve_name(entry)(*args)
-    path = tuple(os.path.abspath(directory) for directory in sys.path)
-    worker = WorkerSpec(node or find_node_process(), path, idle_seconds)
-    request = pickle_in_parts((entry, args))
-    with _lock_worker(_create_private_folder(folder)):
-        with _connect_to_worker(folder, worker) or _start_worker(folder, worker) as connection:
-            has_succeeded, value = _send_call_and_await_result(connection, request, folder)
-    if not has_succeeded:
-        raise value
-    return value
-
-
-def pickle_in_parts(value: object) -> list[bytes]:
+def _pickle_in_parts(value: object) -> list[bytes]:
     """Pickle a value into consecutive chunks; large `bytes` become chunks without a copy."""
     parts: list[bytes] = []
     sink: Any = SimpleNamespace(write=parts.append)
@@ -181,7 +203,7 @@ def pickle_in_parts(value: object) -> list[bytes]:
     return parts
 
 
-def send_pickle(connection: Connection, parts: list[bytes]) -> None:
+def _send_pickle(connection: Connection, parts: list[bytes]) -> None:
     """Send the byte chunks of one pickled value, then shut down the socket's writing side."""
     with socket.socket(fileno=os.dup(connection.fileno())) as channel:
         # The process may have a default timeout.
@@ -191,26 +213,14 @@ def send_pickle(connection: Connection, parts: list[bytes]) -> None:
         channel.shutdown(socket.SHUT_WR)
 
 
-def receive_pickle(connection: Connection) -> Any:
-    """Receive a value sent by `send_pickle`, without an extra copy of large `bytes`."""
+def _receive_pickle(connection: Connection) -> Any:
+    """Receive a value sent by `_send_pickle`, without an extra copy of large `bytes`."""
     with open(connection.fileno(), "rb", closefd=False) as file:
         try:
             return pickle.load(file)
         finally:
             # The sender reads the report of an error only after it has sent everything.
             file.read()
-
-
-@contextmanager
-def echo_worker_log(folder: Path | None) -> Iterator[None]:
-    """Print the output that the folder's worker logs during the block, once the block ends."""
-    log = None if folder is None else folder / LOG_FILE
-    start_offset = log.stat().st_size if log is not None and log.is_file() else 0
-    yield
-    if log is not None and log.is_file():
-        with log.open("rb") as file:
-            file.seek(start_offset)
-            print(file.read().decode(errors="replace"), end="", flush=True)
 
 
 def _create_private_folder(folder: Path) -> Path:
@@ -272,15 +282,6 @@ def _start_worker(folder: Path, spec: WorkerSpec) -> Connection:
     (folder / SOCKET_FILE).unlink(missing_ok=True)
     with open(os.open(folder / KEY_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as key:
         key.write(token_bytes(32))
-    _spawn_worker_process(folder, spec)
-    connection = _connect_to_worker(folder, spec)
-    if connection is None:
-        raise WorkerError(f"the worker did not start; {folder / LOG_FILE} says why")
-    return connection
-
-
-def _spawn_worker_process(folder: Path, spec: WorkerSpec) -> None:
-    """Start the worker process, and wait until it listens or has exited."""
     module = "fedlocal.flower.node.worker"
     env = os.environ | build_huge_pages_env() | {"PYTHONPATH": os.pathsep.join(spec.path)}
     read_fd, write_fd = os.pipe()
@@ -300,45 +301,27 @@ def _spawn_worker_process(folder: Path, spec: WorkerSpec) -> None:
                 )
         finally:
             os.close(write_fd)
+        # This waits until the worker listens or has exited.
         ready_pipe.read(1)
-
-
-def _send_call_and_await_result(
-    connection: Connection, request: list[bytes], folder: Path
-) -> tuple[bool, Any]:
-    """Send a pickled function call to the worker; return (True, result) or (False, exception).
-
-    Raises:
-        WorkerError: The worker ended during the call; the message points to its log in `folder`.
-    """
-    try:
-        send_pickle(connection, request)
-        return receive_pickle(connection)
-    except (*DISCONNECT_ERRORS, pickle.UnpicklingError) as error:
-        raise WorkerError(
-            "the worker ended in the middle of a call, perhaps killed for lack of memory; its"
-            f" last output is in {folder / LOG_FILE}, and the next call starts a new worker"
-        ) from error
+    connection = _connect_to_worker(folder, spec)
+    if connection is None:
+        raise WorkerError(f"the worker did not start; {folder / LOG_FILE} says why")
+    return connection
 
 
 def main(folder: Path, spec_json: bytes, ready_fd: int) -> None:
     """Serve calls until the node ends, the idle timeout passes, or the worker is replaced.
 
-    Args:
-        folder: Folder of the worker's socket and authentication key.
-        spec_json: The worker's start parameters as JSON, which a caller must match.
-        ready_fd: File descriptor that receives one byte once the worker listens.
+    `spec_json` is the `WorkerSpec.ticket` that a caller must match. The file descriptor `ready_fd`
+    receives one byte once the worker listens.
     """
     faulthandler.enable()
     key = (folder / KEY_FILE).read_bytes()
     served = Event()
     try:
         with Listener(str(folder / SOCKET_FILE), "AF_UNIX", backlog=16, authkey=key) as listener:
-            Thread(
-                target=_exit_when_orphaned_or_idle,
-                args=(folder, key, spec_json, served),
-                daemon=True,
-            ).start()
+            watched = folder, key, spec_json, served
+            Thread(target=_exit_when_orphaned_or_idle, args=watched, daemon=True).start()
             os.write(ready_fd, b"1")
             os.close(ready_fd)
             while _serve_next_caller(listener, folder, spec_json):
@@ -361,43 +344,32 @@ def _serve_next_caller(listener: Listener, folder: Path, spec_json: bytes) -> bo
             (folder / KEY_FILE).unlink(missing_ok=True)
             return False
         connection.send_bytes(b"yes")
-        with _collect_garbage_on_exit():
-            send_pickle(connection, _run_request(connection))
+        stats_before = gc.get_stats()[1:]
+        try:
+            _send_pickle(connection, _run_request(connection))
+        finally:
+            # Reference cycles in Flower's records hold models. A full collection takes 0.15 s, and
+            # only objects that were promoted to an older generation need it.
+            gc.collect(1 if gc.get_stats()[1:] == stats_before else 2)
+            release_freed_memory()
     return True
-
-
-@contextmanager
-def _collect_garbage_on_exit() -> Iterator[None]:
-    """Collect garbage after the block, since reference cycles in Flower's records hold models."""
-    before = gc.get_stats()[1:]
-    try:
-        yield
-    finally:
-        # A full collection takes 0.15 s; only objects promoted to an older generation need it.
-        gc.collect(1 if gc.get_stats()[1:] == before else 2)
-        release_freed_memory()
 
 
 def _run_request(connection: Connection) -> list[bytes]:
     """Run the requested function; return (True, value) or (False, exception), pickled."""
     try:
-        entry, args = receive_pickle(connection)
-        return pickle_in_parts((True, resolve_name(entry)(*args)))
+        entry, args = _receive_pickle(connection)
+        return _pickle_in_parts((True, resolve_name(entry)(*args)))
     except Exception as error:
         note = f"in the worker:\n{format_exc()}"
-        return pickle_in_parts((False, _to_picklable_error_with_note(error, note)))
-
-
-def _to_picklable_error_with_note(error: Exception, note: str) -> Exception:
-    """Add a note to an exception; return it, or a RuntimeError if it cannot be pickled."""
-    error.add_note(note)
-    try:
-        pickle.loads(pickle.dumps(error))
-        return error
-    except Exception:
-        plain = RuntimeError(f"{type(error).__name__}: {error}")
-        plain.add_note(note)
-        return plain
+        error.add_note(note)
+        try:
+            pickle.loads(pickle.dumps(error))
+        except Exception:
+            plain = RuntimeError(f"{type(error).__name__}: {error}")
+            plain.add_note(note)
+            return _pickle_in_parts((False, plain))
+        return _pickle_in_parts((False, error))
 
 
 def _exit_when_orphaned_or_idle(
@@ -405,11 +377,7 @@ def _exit_when_orphaned_or_idle(
 ) -> None:
     """Exit this process once its node has ended (even during a call), or after the idle timeout.
 
-    Args:
-        folder: The worker's folder, whose socket and key files are removed on exit.
-        key: This worker's authentication key, to tell its files from those of a newer worker.
-        spec_json: The worker's start parameters as JSON, with the node's process and the timeout.
-        call_served: Set after every call, which restarts the idle timer.
+    `call_served` is set after every call, which restarts the idle timer.
     """
     node, _, idle_seconds, *_ = json.loads(spec_json)
     idle_since = monotonic()

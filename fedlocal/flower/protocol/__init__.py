@@ -1,1 +1,1 @@
-"""What the server and the nodes tell each other, and how it is encoded."""
+"""The messages between the server and the nodes, and their encoding."""

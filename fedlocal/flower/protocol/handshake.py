@@ -1,8 +1,8 @@
 """The handshake, in which a node tells the server its site, its version and its data.
 
-The status of a site's stored train/test split, which the site reports at the handshake.
-
-The causes of `fedlocal.data.loaders.nodes.row_sides.UnknownSides` are further statuses.
+The reply has a JSON summary of the site's data. That summary also holds the site's DP-SGD settings,
+its remaining privacy budget, and the status of its stored train/test split. Besides the constants
+below, the causes of `fedlocal.data.loaders.nodes.row_sides.UnknownSides` are such statuses.
 """
 
 import json
@@ -94,6 +94,30 @@ class HandshakeFailure(NamedTuple):
     version: str = ""
 
 
+class RemainingBudget(NamedTuple):
+    """The unspent part of a site's privacy budget, in Rényi differential privacy.
+
+    Attributes:
+        order: The Rényi order at which the site accounts.
+        divergence: The Rényi divergence that the budget still allows.
+    """
+
+    order: int
+    divergence: float
+
+    def count_steps(self, noise: float, rate: float) -> int:
+        """Return how many more DP-SGD steps fit, at this noise multiplier and sampling rate."""
+        cost = compute_step_rdp_cost(self.order, noise, rate)
+        return int(min(max(self.divergence, 0) / cost, _MAX_STEPS))
+
+    def find_min_noise(self, sampling_rate: float, steps: int) -> float:
+        """Return the smallest noise multiplier (to 0.01) at which the steps fit; inf if none."""
+        index = bisect_left(
+            _NOISE_HUNDREDTHS, steps, key=lambda n: self.count_steps(n / 100, sampling_rate)
+        )
+        return _NOISE_HUNDREDTHS[index] / 100 if index < len(_NOISE_HUNDREDTHS) else inf
+
+
 def encode_handshake(run_spec: RunSpec, run_token: str) -> RecordDict:
     """Encode the server's first message to a node: the run's settings and the server's version.
 
@@ -148,11 +172,7 @@ def encode_handshake_reply(
 ) -> RecordDict:
     """Encode a node's reply to the server's first message, in which the node describes itself.
 
-    Args:
-        machine: The node's partition, example count and data summary. Its node id is not sent.
-        device: The device on which the node trains.
-        data_version: 0 for the data with which the site began the run; higher for changed data.
-        keeps_models: Whether the site has a folder in which to save trained models.
+    `HandshakeReply` describes the arguments. The node id in `machine` is not sent.
     """
     fields: dict[str, ConfigRecordValues] = {
         "partition-id": machine.partition,
@@ -185,15 +205,26 @@ def decode_handshake_reply(node_id: int, content: RecordDict) -> HandshakeReply 
             escape_control_characters(reason), cause == RUN_MISMATCH, name, version
         )
     try:
-        fields = content.config_records["machine"]
-        machine = _parse_node_description(node_id, fields)
-        data_version = operator.index(fields["data-version"])  # type: ignore[arg-type]
+        fields: Any = content.config_records["machine"]
+        partition, count, examples = (
+            operator.index(fields[key]) for key in ("partition-id", "num-partitions", "examples")
+        )
+        if not (0 <= partition < count <= MAX_PARTITIONS and examples >= 0):
+            raise ValueError(
+                f"partition {partition} of {count} with {examples} examples is invalid"
+            )
+        outline = str(fields["outline"])
+        # Both calls raise an error for an invalid summary.
+        parse_data_format_json(outline)
+        read_dp_settings_from_summary(outline)
+        data_version = operator.index(fields["data-version"])
     except (KeyError, TypeError, ValueError) as error:
         reason = f"its first reply (the handshake) cannot be read: {error}"
         return HandshakeFailure(escape_control_characters(reason), False, name, version)
     device = _read_sanitized_text(fields, "device") or UNKNOWN_DEVICE
     keeps_models = bool(fields.get("keeps-models"))
-    name = name or str(machine.partition)
+    machine = Machine(node_id, partition, count, examples, outline)
+    name = name or str(partition)
     return HandshakeReply(machine, name, version, device, data_version, keeps_models)
 
 
@@ -203,27 +234,6 @@ def _format_version_mismatch(site_version: str, server_version: str) -> str:
         f"it has fedlocal {site_version}, and the server has {server_version};"
         " install the same version on all machines, and restart their services"
     )
-
-
-def _parse_node_description(node_id: int, fields: Mapping[str, Any]) -> Machine:
-    """Build and validate the description of a node from the `fields` of its handshake reply.
-
-    The description has the node's Flower id `node_id`, its partition, its number of examples, and a
-    JSON summary of its data's columns, classes and scaling.
-
-    Raises:
-        KeyError: Something is missing.
-        TypeError, ValueError: A value is no whole number, or outside its range.
-    """
-    partition, count, examples = (
-        operator.index(fields[key]) for key in ("partition-id", "num-partitions", "examples")
-    )
-    if not (0 <= partition < count <= MAX_PARTITIONS and examples >= 0):
-        raise ValueError(f"partition {partition} of {count} with {examples} examples is invalid")
-    outline = str(fields["outline"])
-    parse_data_format_json(outline)
-    read_dp_settings_from_summary(outline)
-    return Machine(node_id, partition, count, examples, outline)
 
 
 def _read_sanitized_text(record: Mapping[str, Any], key: str) -> str:
@@ -236,10 +246,7 @@ def add_dp_settings_to_summary(
 ) -> str:
     """Return a site's JSON data summary with its DP-SGD settings and remaining budget added.
 
-    Args:
-        summary_json: Describes the site's data to the server when it joins; may be "".
-        site_noise: The site's noise multiplier and sampling rate.
-        remaining_budget: The site's unspent privacy budget; None if it has set no budget.
+    `summary_json` may be "", and `remaining_budget` is None if the site has set no budget.
     """
     return json.dumps(
         json.loads(summary_json or "{}") | {NOISE: site_noise, BUDGET: remaining_budget}
@@ -322,30 +329,6 @@ def describe_data_change(rows_before: int, rows_after: int) -> str:
     if rows_after == rows_before:
         return f"it still has {rows_after} rows, but their content or order differs"
     return f"it had {rows_before} rows, and now has {rows_after}"
-
-
-class RemainingBudget(NamedTuple):
-    """The unspent part of a site's privacy budget, in Rényi differential privacy.
-
-    Attributes:
-        order: The Rényi order at which the site accounts.
-        divergence: The Rényi divergence that the budget still allows.
-    """
-
-    order: int
-    divergence: float
-
-    def count_steps(self, noise: float, rate: float) -> int:
-        """Return how many more DP-SGD steps fit, at this noise multiplier and sampling rate."""
-        cost = compute_step_rdp_cost(self.order, noise, rate)
-        return int(min(max(self.divergence, 0) / cost, _MAX_STEPS))
-
-    def find_min_noise(self, sampling_rate: float, steps: int) -> float:
-        """Return the smallest noise multiplier (to 0.01) at which the steps fit; inf if none."""
-        index = bisect_left(
-            _NOISE_HUNDREDTHS, steps, key=lambda n: self.count_steps(n / 100, sampling_rate)
-        )
-        return _NOISE_HUNDREDTHS[index] / 100 if index < len(_NOISE_HUNDREDTHS) else inf
 
 
 def compute_step_rdp_cost(order: int, noise_multiplier: float, sampling_rate: float) -> float:

@@ -1,4 +1,9 @@
-"""Serialize a `fedlocal.Method`'s messages, updates and scores for Flower, without pickle."""
+"""Serialize a `fedlocal.Method`'s messages, updates and scores for Flower, without pickle.
+
+A payload has a checksum, the length of a header in JSON, that header, and tensors as safetensors. A
+tensor's key is its position. A complex tensor is stored as pairs of reals under a key with the
+suffix "j", because safetensors has no complex128.
+"""
 
 import json
 import struct
@@ -33,9 +38,7 @@ EMPTY_PAYLOAD = Packed("null", ())
 def encode_payload(packed: Packed, **about: Any) -> bytes:
     """Serialize a message of a `fedlocal.Method` as a checksum, a JSON header and safetensors.
 
-    Args:
-        packed: The message, split into its JSON structure and its tensors.
-        **about: Further entries for the JSON header, such as the client and the round.
+    `about` has further entries for the header, such as the client and the round.
     """
     header = json.dumps(about | {"structure": packed.structure}).encode()
     tensors = save(
@@ -83,11 +86,8 @@ def decode_update(
 ) -> Update:
     """Deserialize and validate a client's training result on the server.
 
-    Args:
-        data: The bytes that the node has sent.
-        client: The id of the client whose result is expected.
-        round_number: The round whose result is expected.
-        frozen_tensors: Frozen model tensors that both sides have, and that are sent by name only.
+    `client` and `round_number` are the expected ones. Both sides have the model's `frozen_tensors`,
+    which are sent by name only.
 
     Returns:
         The update. Its field `stored` is only a flag for whether the node keeps a client state.
@@ -129,11 +129,7 @@ def decode_scores_by_eval_set(data: bytes) -> SetScores:
 
 
 def _encode_tensor(position: int, tensor: Tensor) -> tuple[str, Tensor]:
-    """Return the safetensors key and a CPU copy of the tensor at this position in a message.
-
-    A complex tensor is stored as pairs of reals under a key with the suffix "j", because
-    safetensors has no complex128.
-    """
+    """Return the safetensors key and a CPU copy of the tensor at this position in a message."""
     copy = copy_tensor(tensor, torch.device("cpu"))
     if copy.is_complex():
         return f"{position}j", torch.view_as_real(copy)
@@ -141,10 +137,7 @@ def _encode_tensor(position: int, tensor: Tensor) -> tuple[str, Tensor]:
 
 
 def _decode_tensor(position: int, tensors: Mapping[str, Tensor]) -> Tensor:
-    """Look up a message's tensor number `position` among its loaded safetensors.
-
-    A complex tensor, which is stored as pairs of reals, is converted back.
-    """
+    """Look up a message's tensor number `position` among its loaded safetensors."""
     pairs = tensors.get(f"{position}j")
     return tensors[str(position)] if pairs is None else torch.view_as_complex(pairs)
 
@@ -152,10 +145,7 @@ def _decode_tensor(position: int, tensors: Mapping[str, Tensor]) -> Tensor:
 def _parse_client_score(metric_values: Any, metric_states: Any) -> ClientScore:
     """Validate a client's evaluation result from parsed JSON, and return it as a ClientScore.
 
-    Args:
-        metric_values: The value of each metric, by name.
-        metric_states: Each metric's accumulators, such as counts, which the server sums over
-            clients.
+    `metric_states` has each metric's accumulators, which the server sums over the clients.
     """
     for name, state in metric_states.items():
         if name == "accuracy":

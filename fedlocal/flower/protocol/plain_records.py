@@ -4,10 +4,9 @@ Flower stores and transfers an array as three objects and a plain record as one,
 costs the SuperLink more than training a small model. Large payloads stay arrays, which Flower
 splits into chunks.
 
-Send the plain records of a deployed site's reply as one. This module has only light imports.
-
-Flower needs three requests for each record: from the app to its node, to the SuperLink, and to the
-server. Messages to a site stay unmerged, because its rules read them before the app does.
+Flower also needs three requests for each record: from the app to its node, to the SuperLink, and to
+the server. So the plain records of a site's reply travel as one. Messages to a site stay unmerged,
+because its rules read them before the app does.
 """
 
 from contextlib import suppress

@@ -1,14 +1,7 @@
-"""Convert between Flower records and fedlocal's messages, and reject malformed content.
+"""Convert the server's requests and the nodes' replies to Flower records, and back.
 
-Serialize a `fedlocal.Method`'s messages, updates and scores for Flower, without pickle.
-
-A payload has a checksum, the length of a header in JSON, that header, and tensors as safetensors.
-
-Share a fallback from traced to eager training steps between the nodes and the server.
-
-The server stores this in its checkpoint and summary. Only a flag with the first affected round
-travels, since the text of an error may quote a site's data. In a private or masked run even the
-flag stays at the node.
+Malformed content is rejected. A request asks for training or an evaluation, or it is the closing
+message, with which the server sends the final global model to the sites.
 """
 
 import json
@@ -57,6 +50,8 @@ StateKey = tuple[str, int, int]
 CLOSING = "closing"
 GLOBAL_MODEL = "global-model"
 
+# Record that flags a fallback from traced to eager training steps. Only the first affected round
+# travels with it, since the text of an error may quote a site's data.
 EAGER = "eager"
 
 
@@ -70,6 +65,32 @@ class RunSpec(NamedTuple):
 
     overrides: str
     digest: str
+
+
+class Delivery(NamedTuple):
+    """The round plan and the serialized global models that the server sends to one node.
+
+    Attributes:
+        plan: Which S clients of the node take part in the round, and their local steps.
+        counted_rounds: For each of these clients, the last round whose update the server accepted,
+            [S]; `NO_ROUND` for none. The node continues from the client's state after that round.
+        model_indices: Sorted indices of the R global models that are sent, [R]. These are client
+            ids if the server keeps a model for each client.
+        has_full_models: True for full models, False for deltas since the previous round.
+        payloads: The serialized models or deltas, [R]. If the server requests only gradients,
+            the models are uncompressed.
+    """
+
+    plan: RoundPlan
+    counted_rounds: IntArray
+    model_indices: IntArray
+    has_full_models: bool
+    payloads: tuple[bytes, ...]
+
+    def list_counted_states(self) -> list[StateKey]:
+        """Return the key of the state from which each requested client continues."""
+        pairs = zip(self.plan.members.tolist(), self.counted_rounds.tolist(), strict=True)
+        return [(CLIENT, client, counted) for client, counted in pairs]
 
 
 class TrainRequest(NamedTuple):
@@ -113,14 +134,11 @@ def encode_train_request(
 ) -> RecordDict:
     """Encode a request as the content of a message to a node.
 
-    Args:
-        train_request: The request.
-        restart_seed: The public seed of a restarted private run.
-        batch_positions: Each client's position in its batch sequence; None with
-            `batch_order=round`.
+    `restart_seed` is the public seed of a restarted private run. `batch_positions` has each
+    client's position in its batch sequence; it is None with `batch_order=round`.
     """
-    plan = train_request.delivery.plan
     delivery = train_request.delivery
+    plan = delivery.plan
     head = ConfigRecord(
         {
             **encode_run_spec(train_request.run_spec),
@@ -242,11 +260,8 @@ def decode_score(
 ) -> ClientScore:
     """Parse and validate a client's evaluation result from JSON bytes.
 
-    Args:
-        data: The bytes that the node has sent.
-        metric_names: The names of the expected metrics.
-        is_optional: Tells by name whether a metric may be missing, or present without being
-            expected.
+    `is_optional` tells by name whether a metric may be missing, or present although it is not among
+    the expected `metric_names`.
 
     Raises:
         ValueError: Too many bytes, other names, or values that are not numbers.
@@ -313,10 +328,7 @@ def read_array_bytes(array: Array, size: int, min_size: int | None = None) -> by
 
     No memory is allocated for the size that the sender declares.
 
-    Args:
-        array: The received array.
-        size: The required length in bytes, or the maximum if `min_size` is given.
-        min_size: The minimum length in bytes, if the length may vary.
+    `size` is the required length in bytes, or the maximum if `min_size` is given.
 
     Raises:
         ValueError: The array's serialization type, dtype, shape or length is wrong.
@@ -329,32 +341,6 @@ def read_array_bytes(array: Array, size: int, min_size: int | None = None) -> by
     if length != wanted:
         raise ValueError(f"an array of {wanted} bytes was declared, it holds {length}")
     return array.data
-
-
-class Delivery(NamedTuple):
-    """The round plan and the serialized global models that the server sends to one node.
-
-    Attributes:
-        plan: Which S clients of the node take part in the round, and their local steps.
-        counted_rounds: For each of these clients, the last round whose update the server accepted,
-            [S]; `NO_ROUND` for none. The node continues from the client's state after that round.
-        model_indices: Sorted indices of the R global models that are sent, [R]. These are client
-            ids if the server keeps a model for each client.
-        has_full_models: True for full models, False for deltas since the previous round.
-        payloads: The serialized models or deltas, [R]. If the server requests only gradients,
-            the models are uncompressed.
-    """
-
-    plan: RoundPlan
-    counted_rounds: IntArray
-    model_indices: IntArray
-    has_full_models: bool
-    payloads: tuple[bytes, ...]
-
-    def list_counted_states(self) -> list[StateKey]:
-        """Return the key of the state from which each requested client continues."""
-        pairs = zip(self.plan.members.tolist(), self.counted_rounds.tolist(), strict=True)
-        return [(CLIENT, client, counted) for client, counted in pairs]
 
 
 def list_partition_clients(num_clients: int, partition: int, num_partitions: int) -> IntArray:
@@ -381,10 +367,7 @@ def encode_run_end_notice(
 ) -> RecordDict:
     """Encode the records that tell a site that the run has ended, so that it saves the model.
 
-    Args:
-        run_name: Name of the run, for the folder at the sites.
-        is_finished: False if the run was stopped.
-        guarantee: Epsilon and delta of a private run.
+    `run_name` names the folder at the sites, and `is_finished` is False if the run was stopped.
     """
     privacy = {} if guarantee is None else guarantee._asdict()
     return RecordDict(
@@ -397,11 +380,8 @@ def encode_global_model(
 ) -> RecordDict:
     """Encode the final global model for the server's last message, so that the sites can save it.
 
-    Args:
-        sim: The run.
-        params: The flat parameters, [P].
-        buffers: The module's buffers averaged over the clients, such as BatchNorm statistics.
-        round_index: The round of the message, which the receiver verifies.
+    `params` are the flat parameters, [P], and `buffers` the module's buffers averaged over the
+    clients. The receiver verifies `round_index`.
     """
     layout = _build_final_model_wire_format(sim).layout
     data = pack(Header(0, round_index), (params, buffers), layout, params.dtype)
@@ -445,10 +425,7 @@ def add_eager_fallback_flag(content: RecordDict, status: TraceStatus) -> None:
 
 
 def adopt_node_eager_fallback(status: TraceStatus, reply: RecordDict, site: str) -> None:
-    """Turn tracing off in the server's `status` if a site's reply says that tracing failed there.
-
-    Traced steps replay a recorded graph of the training step; eager steps run the Python code.
-    """
+    """Turn tracing off in the server's `status` if a site's reply says that it failed there."""
     if (record := reply.config_records.get(EAGER)) is not None:
         first = record.get("affected")
         number = status.round_number

@@ -68,9 +68,7 @@ class HookFailed(Exception):
 def encode_refusal(cause: str, text: str) -> RecordDict:
     """Encode a node's reply that refuses the server's request.
 
-    Args:
-        cause: A code on which the server acts, such as `STALE_MODEL` or `BUDGET_SPENT`.
-        text: The explanation for the operator.
+    The server acts on `cause`, such as `STALE_MODEL`, and shows `text` to the operator.
     """
     return RecordDict({"refused": ConfigRecord({"cause": cause, "text": text})})
 

@@ -74,12 +74,8 @@ def fingerprint_settings_and_tensors(sim: AnySimulation) -> str:
     tensors are summarized by random projections, so that the check can tolerate rounding
     differences. All other values are hashed.
     """
-    return json.dumps(
-        {
-            name: _fingerprint_setting_or_tensor(part)
-            for name, part in _collect_settings_and_tensors(sim).items()
-        }
-    )
+    parts = _collect_settings_and_tensors(sim)
+    return json.dumps({name: _fingerprint_setting_or_tensor(part) for name, part in parts.items()})
 
 
 def explain_run_mismatch(
@@ -111,13 +107,10 @@ def explain_run_mismatch(
             f" the server's {server_digest[:12]}; {advice}"
         )
     if names := list_fingerprint_mismatches(sim, str(content.config_records[PARTS][PARTS])):
-        more = f" and {len(names) - _MAX_LISTED_DIFFERENCES} more" * (
-            len(names) > _MAX_LISTED_DIFFERENCES
-        )
-        return (
-            "its run differs from the server's in"
-            f" {', '.join(names[:_MAX_LISTED_DIFFERENCES])}{more}; {advice}"
-        )
+        listed = ", ".join(names[:_MAX_LISTED_DIFFERENCES])
+        if len(names) > _MAX_LISTED_DIFFERENCES:
+            listed += f" and {len(names) - _MAX_LISTED_DIFFERENCES} more"
+        return f"its run differs from the server's in {listed}; {advice}"
     stored_records[PARTS] = ConfigRecord({PARTS: digests})
     return ""
 
@@ -207,14 +200,7 @@ def _build_projection_matrix() -> Tensor:
 
 
 def _matches_fingerprint(part: Any, digest: str, sketch: list[list[float]]) -> bool:
-    """Return whether a local setting or tensor matches another machine's fingerprint of it.
-
-    Args:
-        part: The local setting or tensor.
-        digest: The remote hash, or dtype and shape, which must match exactly.
-        sketch: The remote norms and random projections of a floating-point tensor, which must match
-            up to rounding; empty for other values.
-    """
+    """Return whether a local setting or tensor matches another machine's fingerprint of it."""
     local_digest, local_sketch = _fingerprint_setting_or_tensor(part)
     if local_digest != digest or not local_sketch:
         return local_digest == digest
@@ -259,10 +245,7 @@ def check_scoring_settings_agree(
 
     For example, one site's labels may suggest classification and another's regression.
 
-    Args:
-        sim: The server's run.
-        configured: The scoring settings in the configuration.
-        data_summaries: The JSON data summary from each site's handshake, by site name.
+    `data_summaries` has the JSON data summary from each site's handshake, by site name.
 
     Raises:
         ConfigError: The values differ, and the run would average the sites' scores.
@@ -290,27 +273,17 @@ def adopt_site_scoring_settings(
 ) -> AnySimulation:
     """Return the simulation with the scoring settings, such as the task, that its sites inferred.
 
-    It is unchanged if the server has an evaluation set from which to infer them itself.
-
-    Args:
-        sim: The server's run.
-        configured: The user's scoring settings; sites that contradict them are ignored.
-        data_summaries: The JSON data summary from each site's handshake, by site name.
+    It is unchanged if the server has an evaluation set from which to infer them itself. Sites that
+    contradict the `configured` settings are ignored.
     """
     decisions = _collect_inferred_scoring(sim, data_summaries).values()
-    agreeing = [one for one in decisions if _matches_configured_scoring(one.scoring, configured)]
+    stated = {key: value for key, value in asdict(configured).items() if value is not None}
+    # The stored settings of a disconnected site may predate a change of the configuration.
+    agreeing = [one for one in decisions if stated.items() <= asdict(one.scoring).items()]
     if _has_evaluation_set(sim) or not agreeing:
         return sim
     adopted = max(agreeing, key=lambda one: one.scoring.ignore_index is not None)
     return replace_scoring_settings(sim, adopted)
-
-
-def _matches_configured_scoring(scoring: Scoring, configured: Scoring) -> bool:
-    """Return whether `scoring` agrees with every setting that is not None in `configured`.
-
-    The stored settings of a disconnected site may predate a change of the configuration.
-    """
-    return all(value in (None, getattr(scoring, key)) for key, value in asdict(configured).items())
 
 
 def _has_evaluation_set(sim: AnySimulation) -> bool:

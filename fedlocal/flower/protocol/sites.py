@@ -9,7 +9,6 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from operator import index
 from pathlib import Path
-from typing import Any
 
 from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.utils.files.reading import wrap_parse_errors
@@ -154,7 +153,7 @@ def load_sites(folder: Path) -> list[Site]:
     if not path.exists():
         return []
     with wrap_parse_errors(path, "the sites of a run"):
-        return [Site(**site) for site in _read_sites_file(path)["sites"]]
+        return [Site(**site) for site in read_stored("sites", path)["sites"]]
 
 
 def load_site_activity(folder: Path) -> SiteActivity:
@@ -165,7 +164,7 @@ def load_site_activity(folder: Path) -> SiteActivity:
     """
     path = folder / SITES
     with wrap_parse_errors(path, "the sites of a run"):
-        stored = _read_sites_file(path).get("activity") if path.exists() else None
+        stored = read_stored("sites", path).get("activity") if path.exists() else None
         if stored is None:
             return SiteActivity(updates=None)
         if (updates := stored["updates"]) is not None:
@@ -183,7 +182,7 @@ def load_payload_byte_counts(folder: Path, rounds_done: int) -> PayloadCount:
     """
     path = folder / SITES
     with wrap_parse_errors(path, "the sites of a run"):
-        stored = _read_sites_file(path).get("exchanged") if path.exists() else None
+        stored = read_stored("sites", path).get("exchanged") if path.exists() else None
         if stored is None:
             return PayloadCount(first_round=rounds_done + 1)
         return PayloadCount(
@@ -192,10 +191,6 @@ def load_payload_byte_counts(folder: Path, rounds_done: int) -> PayloadCount:
             training=index(stored["training"]),
             evaluation=index(stored["evaluation"]),
         )
-
-
-def _read_sites_file(path: Path) -> dict[str, Any]:
-    return read_stored("sites", path)
 
 
 def _format_current_time() -> str:

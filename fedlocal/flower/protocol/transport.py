@@ -1,15 +1,10 @@
-"""Exchange of messages with Flower's nodes; replies are read as soon as they arrive.
-
-End an attempt on Flower's engine at the first reply that fails or does not come in time.
-
-A simulated node has no outage that would pass: Flower keeps using a dead worker. So the command
-continues the job from its checkpoint on a new engine instead.
-"""
+"""Exchange of messages with Flower's nodes; replies are read as soon as they arrive."""
 
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, wait
 from contextvars import copy_context
+from itertools import batched, chain
 from threading import Thread
 from time import monotonic, sleep
 from typing import Any, NamedTuple
@@ -125,9 +120,9 @@ def send_and_stream_replies(
         Message(content, node, message_type, ttl=timeout_seconds, group_id=group_id)
         for node, content in contents.items()
     ]
-    ids = zip(grid.push_messages(messages), contents, strict=True)
+    pushed = zip(grid.push_messages(messages), contents, strict=True)
     # A message without an id could not be pushed.
-    pending_nodes = {message_id: node for message_id, node in ids if message_id}
+    pending_nodes = {message_id: node for message_id, node in pushed if message_id}
     traffic_counter = traffic_counter or PayloadCount()
     traffic_counter.total += sum(
         count_payload_bytes(contents[node]) for node in pending_nodes.values()
@@ -138,10 +133,9 @@ def send_and_stream_replies(
     while pending_nodes and not is_late:
         # Checked before polling, so that the last poll comes after the deadline.
         is_late = monotonic() >= sent_at + timeout_seconds
-        for message in _pull_replies_in_chunks(
-            grid, [*pending_nodes], max_downloads or len(pending_nodes)
-        ):
-            content, failure = unwrap_reply(message, traffic_counter)
+        chunks = batched([*pending_nodes], max_downloads or len(pending_nodes), strict=False)
+        for message in chain.from_iterable(grid.pull_messages([*ids]) for ids in chunks):
+            content, failure = _unwrap_reply(message, traffic_counter)
             node = pending_nodes.pop(message.metadata.reply_to_message_id, None)
             if node is None:
                 log.warning("a reply came twice; the second one is not counted")
@@ -163,7 +157,7 @@ def send_and_stream_replies(
         warn(node, f" within {timeout_seconds:g} s")
 
 
-def unwrap_reply(message: Message, traffic_counter: PayloadCount) -> tuple[RecordDict | None, str]:
+def _unwrap_reply(message: Message, traffic_counter: PayloadCount) -> tuple[RecordDict | None, str]:
     """Extract the content of a node's reply, and add its size in bytes to `traffic_counter`.
 
     Returns:
@@ -174,11 +168,10 @@ def unwrap_reply(message: Message, traffic_counter: PayloadCount) -> tuple[Recor
         traffic_counter.total += count_payload_bytes(message.content)
         restore_merged_records(message.content)
         return message.content, ""
+    reason = f"{_read_last_error_line(message)} (code {message.error.code})"
     if message.error.code in APP_ERROR_CODES:
-        return encode_refusal(
-            REQUEST_FAILED, f"its ClientApp failed: {_describe_reply_error(message)}"
-        ), ""
-    return None, _describe_reply_error(message)
+        return encode_refusal(REQUEST_FAILED, f"its ClientApp failed: {reason}"), ""
+    return None, reason
 
 
 def count_payload_bytes(content: RecordDict) -> int:
@@ -206,19 +199,7 @@ def _count_value_bytes(value: object) -> int:
     return 1 if isinstance(value, bool) else 8
 
 
-def _pull_replies_in_chunks(
-    grid: Grid, message_ids: list[str], chunk_size: int
-) -> Iterator[Message]:
-    """Yield the available replies to `message_ids`, downloading at most `chunk_size` at once."""
-    for first in range(0, len(message_ids), chunk_size):
-        yield from grid.pull_messages(message_ids[first : first + chunk_size])
-
-
-def _describe_reply_error(message: Message) -> str:
-    return f"{read_last_error_line(message)} (code {message.error.code})"
-
-
-def read_last_error_line(message: Message) -> str:
+def _read_last_error_line(message: Message) -> str:
     """Return the last line of a reply's error, which on the engine is a traceback."""
     # The engine formats an exception as TYPE:<'TEXT'>.
     lines = (message.error.reason or "").removesuffix("'>").strip().splitlines() or [""]
@@ -267,7 +248,7 @@ class PendingReply:
             messages = self._download.result()
             self._download = None
             if messages:
-                self.content, self.failure = unwrap_reply(messages[0], self._payload_count)
+                self.content, self.failure = _unwrap_reply(messages[0], self._payload_count)
         if self.content is None and is_late:
             self.failure = f"no reply within {self._timeout:g} s (runtime.timeout_seconds)"
         return self.content is not None or bool(self.failure)
@@ -292,13 +273,13 @@ class _OpenRequest(NamedTuple):
     timeout_seconds: float
     sent_at: float
 
-    @property
-    def is_late(self) -> bool:
-        return monotonic() >= self.sent_at + self.timeout_seconds
-
 
 class StrictGrid:
-    """A view of Flower's grid that raises NodesMissing in place of returning a failed reply."""
+    """A view of Flower's grid that raises NodesMissing at the first failed or late reply.
+
+    A simulated node has no outage that would pass: Flower keeps using a dead worker. So the command
+    continues the job from its checkpoint on a new engine instead.
+    """
 
     def __init__(self, grid: Grid, site_names: Mapping[int, str]) -> None:
         """Wrap a grid. `site_names` receives the name of each node that joins, by Flower's id."""
@@ -328,23 +309,21 @@ class StrictGrid:
         replies = [*self._grid.pull_messages([*requests])]
         answered = {one.metadata.reply_to_message_id for one in replies if one.has_content()}
         for message_id, request in requests.items():
-            if request.is_late and message_id not in answered:
+            is_late = monotonic() >= request.sent_at + request.timeout_seconds
+            if is_late and message_id not in answered:
                 limit = f"{request.timeout_seconds:g} s (runtime.timeout_seconds)"
                 raise self._build_error(request, f"sent no reply within {limit}")
         for reply in replies:
             request = self._open.pop(reply.metadata.reply_to_message_id)
-            if reason := _explain_failure(reply):
+            if reply.has_error():
+                reason = _read_last_error_line(reply) or "no reason given"
+            else:
+                cause, text = decode_refusal(reply.content) or ("", "")
+                reason = text if cause in (REQUEST_FAILED, HOOK_FAILED, RUN_MISMATCH) else ""
+            if reason:
                 raise self._build_error(request, f"failed: {reason}")
         return replies
 
     def _build_error(self, request: _OpenRequest, problem: str) -> NodesMissing:
         name = self._site_names.get(request.node)
         return NodesMissing(f"{'a node' if name is None else f'site {name}'} {problem}")
-
-
-def _explain_failure(reply: Message) -> str:
-    """Return why a node could not compute its reply; "" if it could."""
-    if reply.has_error():
-        return read_last_error_line(reply) or "no reason given"
-    cause, text = decode_refusal(reply.content) or ("", "")
-    return text if cause in (REQUEST_FAILED, HOOK_FAILED, RUN_MISMATCH) else ""

@@ -170,11 +170,7 @@ def has_sign_only_updates(sim: Simulation, plan: RoundPlan) -> bool:
 
 
 def _create_sign_test_cache(sim: Simulation) -> dict[int, bool]:
-    """Return an empty dict in which `has_sign_only_updates` caches its results for one run.
-
-    The keys are the numbers of optimizer steps that were tested. `sim` is unused, but
-    `Simulation.once`, which keeps the dict, passes it.
-    """
+    """Return the dict in which a run keeps the results of the sign test, by the number of steps."""
     return {}
 
 

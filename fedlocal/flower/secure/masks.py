@@ -1,4 +1,4 @@
-"""Pairwise masks that cancel in the sum over all sites.
+"""Pairwise masks that cancel in the sum over all sites, and the numbers that they hide.
 
 For each sum, a site offers a new X25519 public key, signed with its pinned key. Every two sites
 derive a ChaCha20 key from their offers. One of them adds its stream, and the other subtracts it.
@@ -7,9 +7,8 @@ derive a ChaCha20 key from their offers. One of them adds its stream, and the ot
 
 The paper's secret sharing is left out, so a sum needs every site.
 
-Fixed-point numbers in two's complement, whose sums wrap around like the masks.
-
-An array [L, n] holds n numbers of L words of 64 bits, the low word first; L is 1 or 2.
+The numbers are fixed-point in two's complement, so that their sums wrap around like the masks. An
+array [L, n] holds n numbers of L words of 64 bits, the low word first; L is 1 or 2.
 """
 
 from collections.abc import Sequence
@@ -162,12 +161,8 @@ def check_range(values: FloatArray, num_words: int) -> None:
     `num_words` is the number of 64-bit words per value. Magnitudes must be below 2^22 for one word,
     and below 2^46 for two.
     """
-    if (
-        not -compute_magnitude_bound(num_words)
-        < values.min(initial=0)
-        <= values.max(initial=0)
-        < compute_magnitude_bound(num_words)
-    ):
+    bound = compute_magnitude_bound(num_words)
+    if not -bound < values.min(initial=0) <= values.max(initial=0) < bound:
         raise OverflowError("a number is not finite, or outside the fixed-point range")
 
 
@@ -226,14 +221,8 @@ def load_masker(
 ) -> Masker:
     """Load a site's keys, and return the `Masker` that masks its updates for secure aggregation.
 
-    Args:
-        folder: The site's folder, with its private key and the roster: the names and public keys of
-            all sites, as this site has approved them.
-        partition_id: The site's index in the run.
-        num_partitions: The number of sites in the run.
-        run_id: The run's unique id.
-        remaining_sites: The names of the remaining sites if some have left the run for good; else
-            empty.
+    `folder` has the site's private key and its pinned roster. `remaining_sites` names the run's
+    sites if some have left the run for good, and is otherwise empty.
 
     Raises:
         ValueError: The roster is missing or too short, or does not list exactly the run's sites.

@@ -129,11 +129,8 @@ def decode_masked_reply(
 ) -> tuple[list[Words], bytes]:
     """Decode and verify a site's reply in secure aggregation.
 
-    Args:
-        content: The reply.
-        shapes: The expected shapes of the arrays; empty if only a key was requested.
-        keys_and_weights: The serialized keys and weights of the request, which the checksum must
-            cover.
+    `shapes` is empty if only a key was requested. The reply's checksum must cover the serialized
+    `keys_and_weights` of the request.
 
     Returns:
         The masked fixed-point arrays, and the site's signed one-time public key for the next sum.

@@ -27,52 +27,60 @@ MAX_LISTED_RANGES = 8
 _SAVE_SECONDS = 1.0
 
 
-def compute_participation_ranges(
-    records: Sequence[RoundRecord], num_clients: int, num_sites: int
-) -> list[list[list[int]]]:
-    """Return for each site the rounds in which it took part, as inclusive [first, last] ranges.
+def report_site_participation(
+    sim: AnySimulation, registry: SiteRegistry, records: Sequence[RoundRecord]
+) -> None:
+    """Print and log the rounds in which each site took part.
 
-    Rounds are numbered from 1. `records` has one entry per round.
+    For an asynchronous run, report each site's share of all updates instead, and warn of sites that
+    sent none.
     """
-    site_of = map_clients_to_partitions(num_clients, num_sites)
-    rounds: list[list[int]] = [[] for _ in range(num_sites)]
-    for number, record in enumerate(records, start=1):
-        answered = record.clients[(record.steps > 0) | (record.uplink_bytes > 0)]
-        for site in np.unique(site_of[answered]).tolist():
-            rounds[site].append(number)
-    return [[*_group_consecutive(site_rounds)] for site_rounds in rounds]
+    sites = registry.sites
+    if not isinstance(sim, Simulation) or has_synchronous_rounds(sim):
+        entries = summarize_sites(sites, records, len(sim.clients))
+        for line in _format_site_participation(entries, len(records)):
+            registry.report(line)
+        return
+    counts = count_updates_per_site(records, len(sim.clients), len(sites))
+    total = sum(counts)
+    for site, count in zip(sites, counts, strict=True):
+        registry.report(f"site {site.name} sent {count} of {total} updates ({count / total:.0%})")
+        if count == 0:
+            log.warning("the model has no update of site %s, and has not seen its data", site.name)
 
 
 def summarize_sites(
     sites: Sequence[Site], records: Sequence[RoundRecord], num_clients: int
 ) -> list[dict[str, Any]]:
-    """Return one dict per site for summary.json: name, rounds, version, rows and data changes."""
+    """Return one dict per site for summary.json: name, rounds, version, rows and data changes.
+
+    `round_ranges` has the rounds in which the site took part, from 1, as inclusive [first, last].
+    """
+    site_of = map_clients_to_partitions(num_clients, len(sites))
+    rounds: list[list[int]] = [[] for _ in sites]
+    for number, record in enumerate(records, start=1):
+        answered = record.clients[(record.steps > 0) | (record.uplink_bytes > 0)]
+        for partition in np.unique(site_of[answered]).tolist():
+            rounds[partition].append(number)
     return [
         {
             "name": site.name,
-            "rounds": sum(last - first + 1 for first, last in ranges),
-            "round_ranges": ranges,
+            "rounds": len(site_rounds),
+            "round_ranges": [*_group_consecutive(site_rounds)],
             "version": site.version or None,
             "rows": site.examples or None,
             "data_changes": site.data_changes,
         }
-        for site, ranges in zip(
-            sites, compute_participation_ranges(records, num_clients, len(sites)), strict=True
-        )
+        for site, site_rounds in zip(sites, rounds, strict=True)
     ]
 
 
-def format_site_participation(
+def _format_site_participation(
     site_summaries: Sequence[dict[str, Any]], num_rounds: int
 ) -> Iterator[str]:
     """Yield lines such as "site north took part in 3 of 5 rounds (1-2, 4)".
 
     If no site has missed a round, one line says so.
-
-    Args:
-        site_summaries: For each site, its `name`, its number of `num_rounds`, and their
-            `round_ranges`.
-        num_rounds: The run's total number of rounds.
     """
     if all(entry["rounds"] == num_rounds for entry in site_summaries):
         all_rounds = f"all {num_rounds} rounds" if num_rounds > 1 else "the round"
@@ -94,28 +102,6 @@ def count_updates_per_site(
     senders = np.concatenate([record.clients for record in records])
     site_of = map_clients_to_partitions(num_clients, num_sites)
     return np.bincount(site_of[senders], minlength=num_sites).tolist()
-
-
-def report_site_participation(
-    sim: AnySimulation, registry: SiteRegistry, records: Sequence[RoundRecord]
-) -> None:
-    """Print and log the rounds in which each site took part.
-
-    For an asynchronous run, report each site's share of all updates instead, and warn of sites that
-    sent none.
-    """
-    sites = registry.sites
-    if not isinstance(sim, Simulation) or has_synchronous_rounds(sim):
-        entries = summarize_sites(sites, records, len(sim.clients))
-        for line in format_site_participation(entries, len(records)):
-            registry.report(line)
-        return
-    counts = count_updates_per_site(records, len(sim.clients), len(sites))
-    total = sum(counts)
-    for site, count in zip(sites, counts, strict=True):
-        registry.report(f"site {site.name} sent {count} of {total} updates ({count / total:.0%})")
-        if count == 0:
-            log.warning("the model has no update of site %s, and has not seen its data", site.name)
 
 
 def _group_consecutive(numbers: Sequence[int]) -> Iterator[list[int]]:
@@ -141,12 +127,8 @@ def track_open_requests(
 ) -> Iterator[Callable[[Collection[int]], None]]:
     """Record a request to each site as open, at most until the end of the block.
 
-    Args:
-        registry: The sites.
-        partitions: The partition ids of the asked sites, by node id.
-
-    Yields:
-        A function that takes the ids of the nodes that are still awaited, and saves any change.
+    `partitions` has the partition ids of the asked sites, by node id. The yielded function takes
+    the ids of the nodes that are still awaited, and saves any change.
     """
     sites = {node: registry.sites[partition] for node, partition in partitions.items()}
     saved_at = monotonic()

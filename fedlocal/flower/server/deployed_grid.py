@@ -77,7 +77,9 @@ class DeployedGrid:
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
         """Return the replies whose uploads have ended, and errors for those that cannot arrive."""
-        self._abandon_expired_requests()
+        for key, request in self._open.copy().items():
+            if monotonic() > request.sent_at + request.header.metadata.ttl + _GRACE_SECONDS:
+                self._abandon_request(key)
         requests = {key: one for key in message_ids if (one := self._open.get(key))}
         announced = self._find_replies([*requests, *self._abandoned])
         for key in announced.keys() - requests.keys():
@@ -133,11 +135,6 @@ class DeployedGrid:
             checked_at > request.sent_at and request.header.metadata.dst_node_id not in nodes
         )
         return "its node is offline" * is_offline
-
-    def _abandon_expired_requests(self) -> None:
-        for key, request in self._open.copy().items():
-            if monotonic() > request.sent_at + request.header.metadata.ttl + _GRACE_SECONDS:
-                self._abandon_request(key)
 
     def _abandon_request(self, message_id: str) -> None:
         """Withdraw a request, so that a returning node does not answer it."""

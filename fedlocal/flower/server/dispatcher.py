@@ -1,9 +1,9 @@
-"""Give each site new work as soon as its update has arrived, and store the resulting events.
+"""Give each site of an asynchronous run new work as soon as its update has arrived.
 
-Keep the updates of the current round on disk until a checkpoint contains them.
-
-A node holds only the two latest states of a client, but a fast client makes several exchanges in
-one round. A resumed server therefore takes that round's updates from here instead of asking again.
+The resulting events are stored, and the updates of the current round stay on disk until a
+checkpoint contains them. A node holds only the two latest states of a client, but a fast client
+makes several exchanges in one round. A resumed server therefore takes that round's updates from
+disk instead of asking again.
 """
 
 import os
@@ -78,7 +78,7 @@ class Dispatcher:
         self._registry = registry
         self._folder = folder
         self._store = UpdateStore(folder / CHECKPOINT)
-        self._readiness = SiteReadiness(registry, min_nodes)
+        self._readiness = _SiteReadiness(registry, min_nodes)
         # In the order of their dispatch, so that a fast site cannot starve the others.
         self._pending = dict[int, PendingReply]()
         self._file: EventFile | None = None
@@ -99,17 +99,21 @@ class Dispatcher:
             Stopped: The operator has asked the run to stop.
         """
         position = count_processed_events(state)
-        file = self._file or self._open_event_file(position)
+        if self._file is None:
+            # Only now does this process hold the folder's lock.
+            self._file = EventFile(self._folder / ARRIVALS, position)
+            events = self._file.events
+            self._start_time = monotonic() - (events[-1].seconds if events else 0.0)
         if state.round_index != self._round_index:
             self._begin_round(state.round_index)
-        while position == len(file.events):
+        while position == len(self._file.events):
             if monotonic() - self._last_site_poll >= _SITE_POLL_SECONDS:
                 self._poll_sites()
             if not self._advance_one_request(sim, state, write):
                 if self._readiness.is_paused:
                     self._registry.check_stop()
                 sleep(_PAUSE_SECONDS)
-        return file.events[position]
+        return self._file.events[position]
 
     def drain(self) -> None:
         """Wait for all open requests and discard their updates, so that every site is idle.
@@ -137,16 +141,6 @@ class Dispatcher:
                 reply.failure = "the run was stopped"
                 self._release_site(site)
             raise
-
-    def _open_event_file(self, num_applied: int) -> EventFile:
-        """Open `arrivals.csv`, of which the checkpoint contains `num_applied` events.
-
-        This happens at the first event, when this process holds the folder's lock.
-        """
-        self._file = EventFile(self._folder / ARRIVALS, num_applied)
-        events = self._file.events
-        self._start_time = monotonic() - (events[-1].seconds if events else 0.0)
-        return self._file
 
     def _begin_round(self, round_index: int) -> None:
         """Check for a stop request, refresh the sites, and count the last round's failures."""
@@ -187,9 +181,8 @@ class Dispatcher:
     def _dispatch(self, sim: Simulation, state: RunState, site: int, write: WriteRequests) -> None:
         """Record a dispatch event, and send a training request to a site without waiting."""
         registry = self._registry
-        event = self._create_event(
-            EventKind.DISPATCH, site, choose_async_local_steps(sim, state, site)
-        )
+        steps = choose_async_local_steps(sim, state, site)
+        event = self._create_event(EventKind.DISPATCH, site, steps)
         request_state, plan = rebuild_pending_request(record_sent_request(sim, state, event), site)
         content = write(sim, request_state, {site: Request(plan, whole=True)})[site]
         message = Message(
@@ -271,7 +264,7 @@ class Dispatcher:
         self._file.append(event)
 
 
-class SiteReadiness:
+class _SiteReadiness:
     """Decides which sites of an asynchronous run may get a new training request.
 
     A site is retried with a backoff after a failed request. Training pauses while fewer than
@@ -298,8 +291,7 @@ class SiteReadiness:
     def update(self, busy: set[int]) -> None:
         """Pause or continue the dispatch; raise NodesMissing if a pause outlasts the patience.
 
-        Args:
-            busy: The sites with an open request.
+        `busy` has the sites with an open request.
         """
         registry = self._registry
         answering = {site for site in registry.greetings if not self._is_failing(site)}
@@ -359,7 +351,13 @@ class EventFile:
             FileRefused: The file is damaged, or lacks events of the checkpoint.
         """
         self._path = path
-        self.events = _read_complete_events(path) if applied else []
+        self.events = list[Event]()
+        if applied:
+            with wrap_parse_errors(path, "the order of arrivals", "restore it"):
+                text = read_text(path)
+            # A crash may have left the last line incomplete. Its event has never taken effect.
+            write_atomically(path, text[: text.rfind("\n") + 1])
+            self.events = read_events(path)
         if len(self.events) < applied:
             raise FileRefused(
                 f"{path} has {len(self.events)} of the checkpoint's {applied} events; restore it"
@@ -376,27 +374,9 @@ class EventFile:
         self.events.append(event)
 
 
-def _read_complete_events(path: Path) -> list[Event]:
-    """Read an asynchronous run's event log, and remove a last line that a crash left incomplete.
-
-    The event on such a line has never taken effect.
-    """
-    with wrap_parse_errors(path, "the order of arrivals", "restore it"):
-        text = read_text(path)
-    write_atomically(path, text[: text.rfind("\n") + 1])
-    return read_events(path)
-
-
 @dataclass(frozen=True)
 class UpdateStore:
-    """Keeps the client updates of an asynchronous run's current round on disk.
-
-    A checkpoint is saved after every round. A server that restarts in the middle of a round reads
-    that round's updates from here instead of requesting them again.
-
-    Attributes:
-        folder: The checkpoint's folder, which also holds the update files.
-    """
+    """Keeps the updates of an asynchronous run's current round in the checkpoint's `folder`."""
 
     folder: Path
 

@@ -98,9 +98,8 @@ class MaskedNodes(FlowerNodes):
             # The round that is skipped after the loss of a site.
             return accept_and_stack_uploads(sim, state.clients, plan, {}, plan.members)
         weights = compute_secure_sum_weights(sim, state, plan)
-        means, failed = self._compute_secure_means(
-            sim, state, plan, build_upload_sum_layout(sim), weights
-        )
+        layout = build_upload_sum_layout(sim)
+        means, failed = self._compute_secure_means(sim, state, plan, layout, weights)
         counted = np.full(len(sim.clients), plan.round_index)
         remote = state.clients._replace(machines=self.registry.list_machines(), counted=counted)
         return remote, build_answers_from_means(sim, plan.members, means, weights, failed)
@@ -111,9 +110,8 @@ class MaskedNodes(FlowerNodes):
         """Return (member ids [S], their weighted mean gradient repeated for each member [S, P])."""
         weights = compute_secure_sum_weights(sim, state, plan)
         plan = plan._replace(gradients_only=True)
-        (mean,), failed = self._compute_secure_means(
-            sim, state, plan, build_gradient_sum_layout(sim), weights
-        )
+        layout = build_gradient_sum_layout(sim)
+        (mean,), failed = self._compute_secure_means(sim, state, plan, layout, weights)
         if failed.any():
             # The run ends, and names the clients whose rows are not finite.
             mean = torch.where(torch.from_numpy(failed), nan, 0.0).to(mean)[:, None]
@@ -125,8 +123,8 @@ class MaskedNodes(FlowerNodes):
         return entries | {"lost_sites": lost} if lost else entries
 
     @cached_property
-    def _exchange(self) -> MaskedExchange:
-        return MaskedExchange(self.registry)
+    def _exchange(self) -> _MaskedExchange:
+        return _MaskedExchange(self.registry)
 
     def _compute_secure_means(
         self,
@@ -152,14 +150,14 @@ class MaskedNodes(FlowerNodes):
                 sums = self._exchange.sum(requests, write, shares, summands.shapes)
             means = summands.decode_means(sums, sim.start)
             failed = []
-        except OutOfRange as error:
+        except _OutOfRange as error:
             means = summands.build_constant_tree(nan, sim.start)
             failed = error.partitions
         partitions = map_clients_to_partitions(len(sim.clients), len(self.registry.sites))
         return means, np.isin(partitions[plan.members], failed)
 
 
-class OutOfRange(Exception):
+class _OutOfRange(Exception):
     """The sites in `partitions` have a value outside secure aggregation's fixed-point range."""
 
     def __init__(self, partitions: list[int]) -> None:
@@ -168,7 +166,7 @@ class OutOfRange(Exception):
 
 
 @dataclass(frozen=True, eq=False)
-class MaskedExchange:
+class _MaskedExchange:
     """Computes sums over the sites by secure aggregation, and retries until all sites answer.
 
     For each sum, every site provides a signed, single-use public key, called its offer, from which
@@ -194,7 +192,7 @@ class MaskedExchange:
             shapes: Shapes of the numbers; the last array of every site is zero.
 
         Raises:
-            OutOfRange: A site cannot mask its numbers.
+            _OutOfRange: A site cannot mask its numbers.
             NodesMissing, Stopped: See `fedlocal.flower.server.quorum.request_until_quorum`.
             ConfigError: A site has lost the state of its clients.
         """
@@ -212,9 +210,8 @@ class MaskedExchange:
                     return sums
                 # Some sites have already applied the change of the global model.
                 requests = {p: request._replace(whole=True) for p, request in requests.items()}
-                max_pause = (
-                    MAX_RETRY_SECONDS if next(attempts) >= FAST_ATTEMPTS else MAX_POLL_SECONDS
-                )
+                if next(attempts) >= FAST_ATTEMPTS:
+                    max_pause = MAX_RETRY_SECONDS
             wait.pause(missing, max_pause)
 
     def _collect_offers(self, requests: dict[int, Request]) -> set[int]:
@@ -245,9 +242,8 @@ class MaskedExchange:
         self.registry.check_data_faults(requests, replies)
         sums = [np.zeros(shape, np.uint64) for shape in shapes]
         for partition, reply in replies.items():
-            if (
-                parts := self._read_masked_reply(partition, reply, shapes, terms.to_bytes())
-            ) is not None:
+            parts = self._read_masked_reply(partition, reply, shapes, terms.to_bytes())
+            if parts is not None:
                 for total, part in zip(sums, parts, strict=True):
                     add(total, part)
                 count_update(self.registry, partition, requests[partition].plan)
@@ -256,7 +252,7 @@ class MaskedExchange:
             self._offers.clear()
         failed = {p for p, reply in replies.items() if read_refusal_cause(reply) == OUT_OF_RANGE}
         if failed and failed | self._offers.keys() == requests.keys():
-            raise OutOfRange(sorted(failed))
+            raise _OutOfRange(sorted(failed))
         return sums
 
     def _read_masked_reply(
@@ -325,13 +321,10 @@ class MaskedRounds(GuardExtension):
         sums = [build_upload_sum_layout(sim)]
         if sim.strategy.correction.needs_gradient_exchange:
             sums.append(build_gradient_sum_layout(sim))
-        up = self._split_site_bytes(sim, sum(count_masked_reply_bytes(one.shapes) for one in sums))[
-            members
-        ]
-        terms = self._split_site_bytes(
-            sim, len(sums) * count_keys_and_weights_bytes(num_sites, len(members))
-        )[members]
-        down = now.record.downlink_bytes + terms
+        reply_bytes = sum(count_masked_reply_bytes(one.shapes) for one in sums)
+        terms_bytes = len(sums) * count_keys_and_weights_bytes(num_sites, len(members))
+        up = self._split_site_bytes(sim, reply_bytes)[members]
+        down = now.record.downlink_bytes + self._split_site_bytes(sim, terms_bytes)[members]
         return now._replace(record=now.record._replace(uplink_bytes=up, downlink_bytes=down))
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
@@ -409,9 +402,8 @@ def check_resume_without_lost_sites(
     num_sites = len(registry.sites)
     if num_sites - len(registry.lost) < MIN_MASKED_SITES:
         raise ConfigError(f"the run has lost {lost}, and masks need {MIN_MASKED_SITES} sites")
-    if has_full_batch_client(
-        sim, list_remaining_clients(len(sim.clients), num_sites, registry.lost)
-    ):
+    remaining = list_remaining_clients(len(sim.clients), num_sites, registry.lost)
+    if has_full_batch_client(sim, remaining):
         raise ConfigError(f"the run has lost {lost}: {FULL_BATCH_REASON}")
     log.warning(
         "the run continues without %s: it skips round %d and resets any control variates. The sums"

@@ -60,9 +60,8 @@ class MethodNodes(RemoteSites, MethodPopulation):
         def read(client: int, data: bytes) -> Update:
             update = decode_update(data, client, state.round_index + 1, sim.constants)
             if sim.link is not None and sim.link.is_compressed:
-                sim.link.read_message(
-                    unpack_view(update.reply, sim.constants), client, state.round_index
-                )
+                reply = unpack_view(update.reply, sim.constants)
+                sim.link.read_message(reply, client, state.round_index)
             return update._replace(stored=state.round_index if update.stored else NO_ROUND)
 
         self.registry.check_stop()
@@ -88,9 +87,8 @@ class MethodNodes(RemoteSites, MethodPopulation):
             return decode_scores_by_eval_set(data)
 
         requests = self.create_requests(sim, state, ids)
-        write = partial(
-            self._write_checked_requests, state, dict.fromkeys(ids, model or EMPTY_PAYLOAD)
-        )
+        messages = dict.fromkeys(ids, model or EMPTY_PAYLOAD)
+        write = partial(self._write_checked_requests, state, messages)
         with self.count_evaluation_bytes(state.round_index, sim.evaluate.every):
             scores, _ = request_until_quorum(
                 sim, self.registry, "evaluate", requests, write, read, self.min_nodes

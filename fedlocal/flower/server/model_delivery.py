@@ -6,7 +6,6 @@ from pathlib import Path
 import numpy as np
 from flwr.app import RecordDict
 from safetensors.torch import load_file
-from torch import Tensor
 
 from fedlocal.flower.protocol.method_payloads import EMPTY_PAYLOAD
 from fedlocal.flower.protocol.records import (
@@ -21,9 +20,10 @@ from fedlocal.flower.protocol.records import (
 )
 from fedlocal.flower.protocol.sites import format_site_names
 from fedlocal.flower.server.method_population import MethodNodes
-from fedlocal.flower.server.quorum import RequestWriter, request_until_quorum
+from fedlocal.flower.server.quorum import request_until_quorum
 from fedlocal.flower.server.round_requests import Request, build_round_requests, serialize_requests
 from fedlocal.flower.server.site_registry import SiteRegistry
+from fedlocal.methods.packing import Packed
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
 from fedlocal.rounds.evaluations.evaluated_model import (
@@ -55,13 +55,8 @@ def deliver_models(
     A site saves the global model, or its clients' personalized models. Sites that already have this
     round's model, or that do not store models, are skipped.
 
-    Args:
-        sim: The run.
-        registry: Its sites.
-        state: Its state after the last round.
-        folder: Its folder, with the model of that round.
-        model_folder_name: Name of the model's folder at the sites.
-        is_finished: False if the run was stopped.
+    `folder` is the run's folder, with the model of the last round, and `model_folder_name` names
+    the model's folder at the sites. `is_finished` is False if the run was stopped.
     """
     sites = registry.sites
     rounds_done = state.round_index
@@ -78,14 +73,23 @@ def deliver_models(
     closing = encode_run_end_notice(model_folder_name, is_finished, guarantee)
     if isinstance(sim, MethodSimulation):
         is_personal = sim.keeps_models
-        requests, write_requests = _build_method_delivery_requests(sim, state, ids.tolist())
+        nodes = sim.population
+        assert isinstance(nodes, MethodNodes)
+        model = EMPTY_PAYLOAD if is_personal else _pack_method_model(sim, state)
+        write_requests = partial(nodes.write_requests, state, dict.fromkeys(ids.tolist(), model))
+        requests = nodes.create_requests(sim, state, ids.tolist())
     else:
         is_personal = is_personalized(sim, state)
         requests = build_round_requests(sim, state.clients, plan_evaluation(state, ids))
         if is_personal:
             write_requests = partial(serialize_requests, sim, state, registry.run_spec, sites=sites)
         else:
-            params = _load_final_global_parameters(sim, state, folder)
+            file = folder / MODEL
+            if has_per_client_models(sim) and file.exists():
+                # The file spares another download of the models that the clients keep.
+                params = sim.objective.spec.flat(load_file(file, str(sim.start.device)), sim.start)
+            else:
+                params = compute_consensus_model(sim, state)
             closing.update(encode_global_model(sim, params, state.server.buffers, rounds_done))
             write_requests = partial(_serialize_without_model, state, registry.run_spec)
 
@@ -93,23 +97,15 @@ def deliver_models(
         return {p: RecordDict({**one, **closing}) for p, one in write_requests(requests).items()}
 
     written, _ = request_until_quorum(
-        sim,
-        registry,
-        "evaluate",
-        requests,
-        write,
-        lambda *_: True,
-        min_replies=0,
+        sim, registry, "evaluate", requests, write, lambda *_: True, min_replies=0
     )
     served = [p for p, ids in clients.items() if {*ids.tolist()} <= written.keys()]
     for partition in served:
         sites[partition].model_round = rounds_done
     registry.save()
     if served:
-        print(
-            "the model is in the node's folder models/ at"
-            f" {format_site_names(sites[p] for p in served)}"
-        )
+        names = format_site_names(sites[p] for p in served)
+        print(f"the model is in the node's folder models/ at {names}")
     untrained = [sites[p] for p in served if (state.clients.counted[clients[p]] == NO_ROUND).any()]
     if is_personal and untrained:
         log.warning("the personal parts at %s were never trained", format_site_names(untrained))
@@ -138,40 +134,14 @@ def _serialize_without_model(
     return contents
 
 
-def _build_method_delivery_requests(
-    sim: MethodSimulation, state: MethodState, client_ids: list[int]
-) -> tuple[dict[int, Request], RequestWriter]:
-    """Build requests that make the clients `client_ids` of a `fedlocal.Method` save their model.
-
-    No global model is sent if the clients keep personal models.
-
-    Returns:
-        The requests by partition id, and a function that serializes them to Flower records.
-    """
-    nodes = sim.population
-    model = EMPTY_PAYLOAD
-    assert isinstance(nodes, MethodNodes)
-    if not sim.keeps_models:
-        server = ServerRunner(sim)
-        server.load(state.server)
-        model = server.pack_model()
-    write = partial(nodes.write_requests, state, dict.fromkeys(client_ids, model))
-    return nodes.create_requests(sim, state, client_ids), write
+def _pack_method_model(sim: MethodSimulation, state: MethodState) -> Packed:
+    """Return the global model of a `fedlocal.Method` as a message."""
+    server = ServerRunner(sim)
+    server.load(state.server)
+    return server.pack_model()
 
 
 def is_personalized(sim: Simulation, state: RunState) -> bool:
     """Return whether the run's result is a personalized model per client, not one global model."""
     is_separate = can_client_models_differ(sim, state) and sim.strategy.mixing.suits_clients
     return sim.has_personal or sim.strategy.companion is not None or is_separate
-
-
-def _load_final_global_parameters(sim: Simulation, state: RunState, folder: Path) -> Tensor:
-    """Return the final global model as a flat parameter vector, [P].
-
-    If it is the mean of models that the clients keep, it is read from the model file in the run's
-    `folder`, if present, to avoid downloading those models again. Otherwise it comes from `state`.
-    """
-    file = folder / MODEL
-    if has_per_client_models(sim) and file.exists():
-        return sim.objective.spec.flat(load_file(file, str(sim.start.device)), sim.start)
-    return compute_consensus_model(sim, state)

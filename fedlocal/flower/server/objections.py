@@ -40,12 +40,8 @@ def find_rejection_reason(
     The node must expect the right number of sites, claim a partition id that no other site holds,
     and have a data schema that agrees with the server and the other sites.
 
-    Args:
-        handshake: The node's handshake reply.
-        sites: The run's sites, by partition id.
-        admitted_handshakes: The handshake replies of the connected sites, by partition id.
-        server_schema_json: The server's data schema (columns, classes and scaling) as JSON.
-        are_partitions_assigned: Whether the run has settled which site holds which partition.
+    `admitted_handshakes` are those of the connected sites, by partition id.
+    `are_partitions_assigned` says whether the run has settled which site holds which partition.
     """
     machine = handshake.machine
     if machine.num_partitions != len(sites):
@@ -153,11 +149,7 @@ def match_excluded_nodes_to_sites(
     Nodes are matched by the site name that they reported. A permanently rejected node with an
     unknown name is assigned to the first missing site that it could belong to.
 
-    Args:
-        nodes: The nodes whose handshakes failed.
-        sites: The run's sites, by partition id.
-        missing_partition_ids: The partition ids of the sites without an admitted node.
-        site_names: The sites' names in the deployment, if they are known.
+    `site_names` are the sites' names in the deployment, if they are known.
     """
     # A node without a name gives its partition id.
     partitions = {str(p): p for p in range(len(sites))}
@@ -191,9 +183,8 @@ def describe_handshake_refusals(nodes: Mapping[int, ExcludedNode]) -> str:
     names: dict[str, list[str]] = {}
     for node, excluded in nodes.items():
         if excluded.objection.is_permanent:
-            names.setdefault(excluded.objection.reason, []).append(
-                format_node_label(node, excluded.objection)
-            )
+            label = format_node_label(node, excluded.objection)
+            names.setdefault(excluded.objection.reason, []).append(label)
     return "; and by ".join(
         f"{', '.join(nodes_named)}: {reason}" for reason, nodes_named in names.items()
     )
@@ -221,9 +212,8 @@ class SiteFaultPolicy:
     def check_data(self, refusals: Mapping[str, RecordDict], spare: int = 0) -> None:
         """Raise NodesMissing if more sites cannot read their data than the run can do without.
 
-        Args:
-            refusals: The replies that report a data fault, by site name.
-            spare: Number of sites that the run can do without, if it tolerates faults.
+        `refusals` has the replies that report a data fault, by site name. A run that tolerates
+        faults can do without `spare` sites.
         """
         if len(refusals) > (spare if self.are_tolerated else 0):
             raise self._build_error(_read_refusal_reasons(refusals), "cannot read its data")
@@ -243,9 +233,7 @@ class SiteFaultPolicy:
 
         One error reply counts once, however many rounds pass until the site's next handshake ends.
 
-        Args:
-            answered: Names of the sites that gave a usable reply.
-            refusals: The sites' refusals, by name.
+        `answered` has the names of the sites that gave a usable reply.
         """
         for name in answered:
             del self._failed_rounds[name]
@@ -253,11 +241,8 @@ class SiteFaultPolicy:
             if self._last_refusals.get(name) is refusal:
                 continue
             self._last_refusals[name] = refusal
-            has_failed = name not in answered and read_refusal_cause(refusal) in (
-                REQUEST_FAILED,
-                RUN_MISMATCH,
-            )
-            if has_failed and not self.are_tolerated:
+            has_failed = read_refusal_cause(refusal) in (REQUEST_FAILED, RUN_MISMATCH)
+            if has_failed and name not in answered and not self.are_tolerated:
                 self._failed_rounds[name] += 1
                 if self._failed_rounds[name] >= MAX_FAILED_ROUNDS:
                     problem = f"has failed in {MAX_FAILED_ROUNDS} consecutive rounds"

@@ -110,6 +110,9 @@ def request_until_quorum(
     answered = set[int]()
     wait = QuorumBackoff(registry, needed)
     tracing = sim.tracing if isinstance(sim, Simulation) else None
+    max_downloads = None
+    if isinstance(sim, Simulation):
+        max_downloads = max(1, MAX_STACK_ELEMENTS // len(sim.start))
     # The closing message needs no site, so no fault ends it.
     watched = quorum_sites if needed else ()
     on_lost_state = "retry" if not needed else "reset" if registry.faults.are_tolerated else "stop"
@@ -118,7 +121,7 @@ def request_until_quorum(
         registry.check_data_faults(watched, {}, len(quorum_sites) - needed)
         can_count = len((answered | present) & quorum_sites) >= needed
         asked = {p: request for p, request in pending.items() if can_count and p in present}
-        reader = _ReplyDecodingState(decode, _compute_max_parallel_downloads(sim), {})
+        reader = _ReplyDecodingState(decode, max_downloads, {})
         replies = send_requests_once(
             registry, message_type, asked, serialize(asked), reader, tracing
         )
@@ -144,11 +147,6 @@ def request_until_quorum(
             wait.pause(missing, MAX_RETRY_SECONDS if is_failing else MAX_POLL_SECONDS)
     registry.mark_awaited(())
     return values, reached
-
-
-def _compute_max_parallel_downloads(sim: AnySimulation) -> int | None:
-    """Return how many replies may be downloaded together at this model size; None for all."""
-    return max(1, MAX_STACK_ELEMENTS // len(sim.start)) if isinstance(sim, Simulation) else None
 
 
 class QuorumBackoff:
@@ -194,14 +192,8 @@ def send_requests_once(
 
     If the sites run DP-SGD, the requested steps are charged to the privacy budget before sending.
 
-    Args:
-        registry: The sites.
-        message_type: Flower's message type, "train" or "evaluate".
-        requests: The request to each site, by partition id.
-        serialized_requests: The serialized requests, by partition id.
-        reader: If given, successful replies are decoded into `reader.values`, and only error
-            replies are returned.
-        tracing: Records whether local steps are traced or run eagerly; updated from the replies.
+    With a `reader`, successful replies are decoded into `reader.values`, and only error replies are
+    returned. `tracing` is updated from the replies.
 
     Raises:
         BudgetSpent: The privacy budget of the run or of a site does not cover the requests.
@@ -212,26 +204,19 @@ def send_requests_once(
         return {}
     plans = {p: one.plan for p, one in requests.items() if NEW_OFFER not in serialized_requests[p]}
     record = registry.step_record if message_type == "train" and plans else None
-    if (
-        record is not None
-        and len(requests) > 1
-        and (exhausted := record.find_exhausted_site(plans)) is not None
-    ):
+    exhausted = record.find_exhausted_site(plans) if record and len(requests) > 1 else None
+    if record is not None and exhausted is not None:
+
+        def send(part: dict[int, Request]) -> dict[int, RecordDict]:
+            return send_requests_once(
+                registry, message_type, part, serialized_requests, reader, tracing
+            )
+
         # If this site refuses, the others do not pay for a round that cannot count.
-        others = {p: one for p, one in requests.items() if p != exhausted}
-        replies = send_requests_once(
-            registry,
-            message_type,
-            {exhausted: requests[exhausted]},
-            serialized_requests,
-            reader,
-            tracing,
-        )
+        replies = send({exhausted: requests[exhausted]})
         # Its budget has been raised, or its reply is lost.
         del record.steps_left[exhausted]
-        return replies | send_requests_once(
-            registry, message_type, others, serialized_requests, reader, tracing
-        )
+        return replies | send({p: one for p, one in requests.items() if p != exhausted})
     if record is not None:
         record.charge(plans)
     elif message_type == "train":
@@ -259,20 +244,17 @@ def send_requests_once(
             # Free its bytes before the next download; Flower keeps records in reference cycles.
             for arrays in content.array_records.values():
                 arrays.clear()
+    uncomputed = list[int]()
     for partition, content in replies.items():
         cause = read_refusal_cause(content)
         if cause in SITE_CHANGE_CAUSES:
             registry.require_handshake(partition)
-        if cause in CAUSES_BEFORE_COMPUTING and registry.noisy_rounds:
-            registry.noisy_rounds.pop(partition, None)
+        if cause in CAUSES_BEFORE_COMPUTING:
+            uncomputed.append(partition)
+            if registry.noisy_rounds:
+                registry.noisy_rounds.pop(partition, None)
     if record is not None:
-        record.refund(
-            {
-                p: plans[p]
-                for p, one in replies.items()
-                if read_refusal_cause(one) in CAUSES_BEFORE_COMPUTING
-            }
-        )
+        record.refund({p: plans[p] for p in uncomputed})
     # The bytes of this exchange count even if its round is never completed.
     registry.save()
     raise_if_request_declined(registry, replies)
@@ -343,12 +325,9 @@ def raise_if_request_declined(registry: SiteRegistry, replies: dict[int, RecordD
 def _can_retry_succeed(previous: Request, retry: Request, reply: RecordDict | None) -> bool:
     """Return whether an immediate retry is likely to fix a site's failed request.
 
-    Args:
-        previous: The request that failed.
-        retry: The next request. The result is True if it sends the full model or resets the
-            clients' states, and `previous` did not.
-        reply: The site's error reply, if any. In the first few attempts, the result is also True if
-            it reports a change that a new handshake resolves.
+    That is so if `retry` sends the full model or resets the clients' states, and `previous` did
+    not. In the first few attempts, it is also so if the `reply` reports a change that a new
+    handshake resolves.
     """
     is_different = (previous.whole, previous.resets_state) != (retry.whole, retry.resets_state)
     has_changed = reply is not None and read_refusal_cause(reply) in SITE_CHANGE_CAUSES

@@ -1,9 +1,8 @@
 """Clients on Flower's nodes, as seen by the server.
 
-Add up large uploads one at a time, so that the server's memory does not grow with the sites.
-
+Large uploads are added up one at a time, so that the server's memory does not grow with the sites.
 The rounding of a sum depends on its order and on who has answered. To get the bits of a simulation,
-uploads wait in temporary files until the round's members are known.
+these uploads wait in temporary files until the round's members are known.
 """
 
 import gc
@@ -79,7 +78,14 @@ class EvaluationCache:
         ask: Callable[[], dict[int, Any]],
     ) -> dict[int, Any]:
         """Return the evaluation results of a plan by client; `ask` is called on a cache miss."""
-        state_key = _build_cache_key(state, sites)
+        # A state that is saved to a checkpoint and loaded again has the same key.
+        broadcast = unwrap_shared_rows((state.server.anchor, state.server.buffers))
+        state_key = (
+            state.round_index,
+            state.clients.counted.tobytes(),
+            tuple(map(params_sha256, leaves(broadcast))),
+            tuple((site.examples, site.data_version) for site in sites),
+        )
         if state_key != self._state_key:
             self.clear()
             self._state_key = state_key
@@ -91,21 +97,6 @@ class EvaluationCache:
     def clear(self) -> None:
         """Free the answers, which may hold a model for each client."""
         self._answers.clear()
-
-
-def _build_cache_key(state: RunState, sites: Sequence[Site]) -> Hashable:
-    """Return a key that changes whenever cached evaluation results become stale.
-
-    It covers the round, each client's last accepted round, the global model and the sites' data
-    versions. A state that is saved to a checkpoint and loaded again has the same key.
-    """
-    broadcast = unwrap_shared_rows((state.server.anchor, state.server.buffers))
-    return (
-        state.round_index,
-        state.clients.counted.tobytes(),
-        tuple(map(params_sha256, leaves(broadcast))),
-        tuple((site.examples, site.data_version) for site in sites),
-    )
 
 
 @dataclass(frozen=True, eq=False)
@@ -200,11 +191,7 @@ class RemoteSites(SitePopulation):
     def get_site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
         sites = self.registry.sites
         partitions = map_clients_to_partitions(len(sim.clients), len(sites)).tolist()
-        return (
-            None
-            if has_default_names(sites)
-            else tuple(sites[partition].name for partition in partitions)
-        )
+        return None if has_default_names(sites) else tuple(sites[p].name for p in partitions)
 
 
 @dataclass(frozen=True, eq=False)
@@ -222,13 +209,13 @@ class FlowerNodes(RemoteSites):
     ) -> tuple[RemoteClients, Answers]:
         """Train the plan's members; return (new server-side client state, their answers)."""
         read = create_upload_decoder(sim, plan)
-        if should_sum_incrementally(sim, len(plan.members)):
-            read = create_offloading_decoder(sim, read, self.registry.folder)
+        if _should_sum_incrementally(sim, len(plan.members)):
+            read = _create_offloading_decoder(sim, read, self.registry.folder)
         uploads, reached = self.request_training(sim, state, plan, read)
         remote = state.clients._replace(machines=self.registry.list_machines())
-        if not should_sum_incrementally(sim, len(uploads)):
+        if not _should_sum_incrementally(sim, len(uploads)):
             return accept_and_stack_uploads(sim, remote, plan, uploads, reached)
-        answers = sum_uploads_incrementally(sim, state, plan, uploads, reached)
+        answers = _sum_uploads_incrementally(sim, state, plan, uploads, reached)
         return _mark_round_accepted(remote, plan, answers.members), answers
 
     def revert(self, clients: RemoteClients, before: RemoteClients, ids: IntArray) -> RemoteClients:
@@ -248,9 +235,8 @@ class FlowerNodes(RemoteSites):
         A client that does not answer is not asked to train either.
         """
         plan = plan._replace(gradients_only=True)
-        gradients, _ = self.request_training(
-            sim, state, plan, create_flat_vector_decoder(sim, plan)
-        )
+        read = create_flat_vector_decoder(sim, plan)
+        gradients, _ = self.request_training(sim, state, plan, read)
         members = plan.members[np.isin(plan.members, list(gradients))]
         empty = sim.start.new_zeros(0, len(sim.start))
         return members, torch.stack([gradients[int(c)] for c in members]) if gradients else empty
@@ -362,15 +348,7 @@ def accept_and_stack_uploads(
 ) -> tuple[RemoteClients, Answers]:
     """Record the round as accepted for the clients whose uploads arrived, and stack the uploads.
 
-    Args:
-        sim: The run.
-        remote: The server's record of the clients before this round.
-        plan: The round's index and selected clients.
-        uploads: The received training results, by client id.
-        reached_clients: The ids of the clients that have received the server's broadcast.
-
-    Returns:
-        The updated record of the clients, and the stacked uploads as `Answers` for aggregation.
+    `uploads` is keyed by client id. `reached_clients` have received the server's broadcast.
     """
     members = plan.members[np.isin(plan.members, list(uploads))]
     rows = [tree_map(lambda t: t.to(sim.start.device), uploads[int(c)]) for c in members]
@@ -379,9 +357,8 @@ def accept_and_stack_uploads(
     noise = draw_compression_randomness(
         sim.strategy.uplink, Purpose.UPLINK, members, plan.round_index, sim.seed, sim.start
     )
-    return _mark_round_accepted(remote, plan, members), Answers(
-        members, reached_clients, stacked, noise
-    )
+    answers = Answers(members, reached_clients, stacked, noise)
+    return _mark_round_accepted(remote, plan, members), answers
 
 
 def _mark_round_accepted(
@@ -393,7 +370,7 @@ def _mark_round_accepted(
     return remote._replace(counted=counted)
 
 
-def should_sum_incrementally(sim: Simulation, num_uploads: int) -> bool:
+def _should_sum_incrementally(sim: Simulation, num_uploads: int) -> bool:
     """Return whether to add up a round's client uploads one at a time, to save server memory.
 
     This is done if `num_uploads` model updates are too large to stack in one tensor, and the run
@@ -406,7 +383,7 @@ def should_sum_incrementally(sim: Simulation, num_uploads: int) -> bool:
     )
 
 
-def create_offloading_decoder(
+def _create_offloading_decoder(
     sim: Simulation, decode: PayloadReader, folder: Path | None
 ) -> PayloadReader:
     """Wrap the upload decoder `decode` so that it moves each decoded upload to a temporary file.
@@ -432,7 +409,7 @@ def create_offloading_decoder(
     return read_and_spill
 
 
-def sum_uploads_incrementally(
+def _sum_uploads_incrementally(
     sim: Simulation,
     state: RunState,
     plan: RoundPlan,

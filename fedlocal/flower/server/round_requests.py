@@ -1,4 +1,4 @@
-"""Send one round's requests to the nodes, collect the replies, and decide on retries."""
+"""Build one round's requests to the nodes, decode the replies, and decide on retries."""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
@@ -131,11 +131,8 @@ def serialize_requests(
     arrays = {}
     for partition, request in pending.items():
         plan = request.plan
-        rows = (
-            np.arange(sim.messages.num_shared_models)
-            if sim.messages.num_shared_models
-            else plan.invited
-        )
+        num_shared = sim.messages.num_shared_models
+        rows = np.arange(num_shared) if num_shared else plan.invited
         counted = remote.counted[plan.members]
         delivery = Delivery(
             plan=plan,
@@ -216,14 +213,8 @@ def decode_replies_and_plan_retries(
 ) -> ProcessedReplies:
     """Decode the sites' replies, and build a retry request for each site without a usable one.
 
-    Args:
-        sim: The run.
-        sent_requests: The requests that were sent, by partition id.
-        replies: The undecoded replies, by partition id.
-        decode: Decodes (client id, payload bytes).
-        sites: The run's sites, by partition id.
-        on_lost_state: What follows if a site has lost its clients' states.
-        decoded_replies: Replies that were decoded on arrival, by partition id and then by client.
+    Requests and replies are keyed by partition id. `decoded_replies` has the replies that were
+    decoded on arrival, whose values are keyed by client.
 
     Raises:
         RuntimeError: A node has lost a state that the strategy needs.
@@ -233,93 +224,48 @@ def decode_replies_and_plan_retries(
     reached = np.array([], dtype=np.int64)
     retries = {}
     for partition, request in sent_requests.items():
+        name = sites[partition].name
         if decoded_replies and partition in decoded_replies:
-            outcome = _build_reply_outcome(request, decoded_replies[partition])
+            decoded = decoded_replies[partition]
+        elif (reply := replies.get(partition)) is None:
+            retries[partition] = request
+            continue
+        elif (refused := decode_refusal(reply)) is not None:
+            retries[partition] = _plan_retry(sim, request, *refused, name, on_lost_state)
+            continue
         else:
-            name = sites[partition].name
-            outcome = _decode_reply_and_plan_retry(
-                sim, request, replies.get(partition), decode, name, on_lost_state
-            )
-        values |= outcome.values
-        if outcome.reached:
-            reached = np.union1d(reached, request.plan.invited)
-        if outcome.retry is not None:
-            retries[partition] = outcome.retry
+            decoded = decode_reply_values(request.plan, reply, decode, name)
+        values |= decoded
+        reached = np.union1d(reached, request.plan.invited)
+        if len(decoded) != len(request.plan.members):
+            retries[partition] = request._replace(attempts=request.attempts + 1)
     return ProcessedReplies(values, reached, retries)
 
 
-class ReplyOutcome(NamedTuple):
-    """The result of reading one site's reply.
-
-    Attributes:
-        values: The decoded payloads, by client.
-        reached: Whether the site has received the broadcast.
-        retry: The request to send next; None if the reply is complete.
-    """
-
-    values: dict[int, Any]
-    reached: bool
-    retry: Request | None
-
-
-def _decode_reply_and_plan_retry(
+def _plan_retry(
     sim: AnySimulation,
     request: Request,
-    reply: RecordDict | None,
-    decode: PayloadReader,
+    cause: str,
+    text: str,
     site_name: str,
     on_lost_state: LostStatePolicy,
-) -> ReplyOutcome:
-    """Decode one site's reply to a request, and decide whether and how to retry.
-
-    Args:
-        sim: The run.
-        request: The request that was sent.
-        reply: The reply, which may report an error; None if none arrived.
-        decode: Decodes (client id, payload bytes).
-        site_name: The site's name, for messages.
-        on_lost_state: What follows if a site has lost its clients' states.
-
-    Raises:
-        RuntimeError: The site has lost a state that the strategy needs.
-        MethodError: A hook of a `fedlocal.Method` has failed at the site.
-    """
-    if reply is None:
-        return ReplyOutcome({}, False, request)
-    retry = request._replace(attempts=request.attempts + 1)
-    if (refused := decode_refusal(reply)) is not None:
-        cause, text = refused
-        if cause == HOOK_FAILED and not isinstance(sim, Simulation):
-            # Asking again would fail again, and continuing without the site would hide a bug.
-            raise MethodError(f"at site {site_name}, {text}")
-        if cause not in SITE_CHANGE_CAUSES:
-            log.warning("site %s cannot run %s: %s", site_name, _format_round(request.plan), text)
-        if cause == STALE_MODEL and not request.whole:
-            retry = request._replace(whole=True)
-        elif cause == LOST_STATE and on_lost_state != "retry" and not request.resets_state:
-            _check_states_can_reset(sim, text, site_name, on_lost_state == "reset")
-            members = request.plan.members.tolist()
-            log.warning(
-                "the clients %s of site %s restart from their initial state", members, site_name
-            )
-            retry = request._replace(resets_state=True)
-        return ReplyOutcome({}, False, retry)
-    return _build_reply_outcome(
-        request, decode_reply_values(request.plan, reply, decode, site_name)
-    )
-
-
-def _build_reply_outcome(request: Request, decoded_payloads: dict[int, Any]) -> ReplyOutcome:
-    """Wrap a site's decoded payloads, by client id, in a `ReplyOutcome`.
-
-    The outcome asks for a retry if the payload of any requested client is missing.
-    """
-    retry = request._replace(attempts=request.attempts + 1)
-    return ReplyOutcome(
-        decoded_payloads,
-        True,
-        None if len(decoded_payloads) == len(request.plan.members) else retry,
-    )
+) -> Request:
+    """Return the request that follows one which a site has refused with this cause and text."""
+    if cause == HOOK_FAILED and not isinstance(sim, Simulation):
+        # Asking again would fail again, and continuing without the site would hide a bug.
+        raise MethodError(f"at site {site_name}, {text}")
+    if cause not in SITE_CHANGE_CAUSES:
+        log.warning("site %s cannot run %s: %s", site_name, _format_round(request.plan), text)
+    if cause == STALE_MODEL and not request.whole:
+        return request._replace(whole=True)
+    if cause == LOST_STATE and on_lost_state != "retry" and not request.resets_state:
+        _check_states_can_reset(sim, text, site_name, on_lost_state == "reset")
+        members = request.plan.members.tolist()
+        log.warning(
+            "the clients %s of site %s restart from their initial state", members, site_name
+        )
+        return request._replace(resets_state=True)
+    return request._replace(attempts=request.attempts + 1)
 
 
 def decode_reply_values(
@@ -339,13 +285,8 @@ def decode_reply_values(
         try:
             values[client] = decode(client, payload)
         except ValueError as error:
-            log.warning(
-                "client %d of site %s is refused in %s: %s",
-                client,
-                site_name,
-                _format_round(plan),
-                error,
-            )
+            when = _format_round(plan)
+            log.warning("client %d of site %s is refused in %s: %s", client, site_name, when, error)
     return values
 
 

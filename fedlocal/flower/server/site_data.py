@@ -10,7 +10,6 @@ from omegaconf import DictConfig, open_dict
 
 from fedlocal.builders.job import Job
 from fedlocal.builders.run import build
-from fedlocal.data.clients.clients import Clients
 from fedlocal.data.loaders.nodes.row_sides import IMMOVABLE, MIXED_GROUP, UNRECOGNIZED
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.machines.agreement import (
@@ -72,7 +71,7 @@ def list_sites_with_changed_data(registry: SiteRegistry) -> list[tuple[Site, Han
     return [
         (site, greeting)
         for site, greeting in pairs
-        if has_data_changed(site, greeting) or explain_possible_split_change(site, greeting)
+        if _has_data_changed(site, greeting) or _explain_possible_split_change(site, greeting)
     ]
 
 
@@ -89,7 +88,7 @@ def check_data_changes(job: Job, registry: SiteRegistry, rounds_done: int) -> No
     if not changed:
         return
     for site, greeting in changed:
-        if reason := explain_possible_split_change(site, greeting):
+        if reason := _explain_possible_split_change(site, greeting):
             raise ConfigError(
                 f"the run stops, because site {site.name} cannot keep its split: {reason}. Then"
                 " repeat the command to resume, or start a new run in another folder with another"
@@ -126,10 +125,8 @@ def update_site_data_metadata(registry: SiteRegistry, rounds_done: int) -> None:
         rows = greeting.machine.examples
         change = {"after_round": rounds_done, "rows_before": site.examples, "rows_after": rows}
         if site.examples:
-            log.warning(
-                "%s; the run continues with the new data",
-                _describe_site_data_change(site, greeting),
-            )
+            notice = _describe_site_data_change(site, greeting)
+            log.warning("%s; the run continues with the new data", notice)
             # A server that was killed before its next checkpoint sees the change again.
             if change not in site.data_changes:
                 site.data_changes.append(change)
@@ -194,11 +191,6 @@ def rebuild_with_row_counts(
 
     Epochs and weights depend on the counts. A site that is yet to join counts as one example.
 
-    Args:
-        job: The job as it was built before the sites were known.
-        cfg: Its configuration.
-        sites: The sites; those without local data have no examples.
-
     Raises:
         ConfigError: There are more or fewer sites with data than clients.
     """
@@ -212,9 +204,12 @@ def rebuild_with_row_counts(
     clients = job.simulation.clients
     names = tuple(site.name for site in sites)
     if len(clients) == len(sites) and clients.names is None and not has_default_names(sites):
-        job = replace(
-            job, simulation=_replace_clients(job.simulation, replace(clients, names=names))
-        )
+        named = replace(clients, names=names)
+        sim = job.simulation
+        if isinstance(sim, MethodSimulation):
+            job = replace(job, simulation=replace(sim, data=replace(sim.data, clients=named)))
+        else:
+            job = replace(job, simulation=replace(sim, clients=named))
     return job, cfg
 
 
@@ -228,13 +223,6 @@ def _add_image_class_names(job: Job, sites: Sequence[Site]) -> Job:
     lists = (tuple(parse_data_format_json(site.outline).get("classes", ())) for site in sites)
     names = next((one for one in lists if len(one) == len(reading.classes)), reading.classes)
     return replace(job, images=replace(job.images, reading=replace(reading, classes=names)))
-
-
-def _replace_clients(sim: AnySimulation, clients: Clients) -> AnySimulation:
-    """Return a copy of either kind of simulation with `clients` as its client data."""
-    if isinstance(sim, MethodSimulation):
-        return replace(sim, data=replace(sim.data, clients=clients))
-    return replace(sim, clients=clients)
 
 
 def _add_site_metadata_to_config(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
@@ -293,15 +281,13 @@ def _describe_site_data_change(site: Site, handshake: HandshakeReply) -> str:
     return f"the data of site {site.name} have changed: {change}"
 
 
-def has_data_changed(site: Site, handshake: HandshakeReply) -> bool:
+def _has_data_changed(site: Site, handshake: HandshakeReply) -> bool:
     """Return whether a site's handshake reports another row count or data version than stored."""
-    return (site.examples, site.data_version) != (
-        handshake.machine.examples,
-        handshake.data_version,
-    )
+    reported = handshake.machine.examples, handshake.data_version
+    return (site.examples, site.data_version) != reported
 
 
-def explain_possible_split_change(site: Site, handshake: HandshakeReply) -> str:
+def _explain_possible_split_change(site: Site, handshake: HandshakeReply) -> str:
     """Return why a site's train/test split may have changed, with the remedy; "" if it is valid."""
     status = read_split_status(handshake.machine.outline)
     if not site.examples or status in ("", RECORDED):
@@ -311,7 +297,7 @@ def explain_possible_split_change(site: Site, handshake: HandshakeReply) -> str:
     lost = "it has lost its record of the held-out rows. Restore the site's state folder"
     if site.data_changes:
         return lost
-    if has_data_changed(site, handshake):
+    if _has_data_changed(site, handshake):
         return f"{lost}, or the data that the run began with"
     if status == UNPROVEN:
         return f"{lost}, or confirm there that the data are unchanged, as the site's log describes"

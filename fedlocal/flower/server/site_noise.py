@@ -1,8 +1,8 @@
-"""Complete a run's privacy account with the noise that its sites have reported.
+"""Account for the privacy of a run whose sites add DP-SGD noise themselves.
 
-Count the DP-SGD steps that the server requests of each site, in a file of the run's folder.
-
-A site answers every request with new noise, so repeated and lost requests also cost privacy.
+The account takes the noise that the sites have reported, and the steps that the server requests of
+each site, which a file in the run's folder counts. A site answers every request with new noise, so
+repeated and lost requests also cost privacy.
 """
 
 import json
@@ -32,7 +32,7 @@ from fedlocal.rounds.privacy.budget import (
     limit_rounds_to_privacy_budget,
     warn_of_privacy_costs,
 )
-from fedlocal.rounds.privacy.example import RequestedSteps, SiteAccount, SiteNoise
+from fedlocal.rounds.privacy.example import RequestedSteps, SiteAccount
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
@@ -63,7 +63,11 @@ def account_for_site_dp_noise(
     """
     account = sim.account
     assert isinstance(account, SiteAccount)
-    noises = [(site.name, _read_reported_noise(site)) for site in sites]
+    noises = []
+    for site in sites:
+        if (noise := read_dp_settings_from_summary(site.outline)[0]) is None:
+            raise ConfigError(f"site {site.name} has not reported its noise, so epsilon is unknown")
+        noises.append((site.name, noise))
     try:
         largest = max(one.noise for _, one in noises)
         sim = replace(sim, account=replace(account, sites=noises, noise=largest))
@@ -78,22 +82,12 @@ def account_for_site_dp_noise(
     return sim
 
 
-def _read_reported_noise(site: Site) -> SiteNoise:
-    """Return the noise that a site has reported; raise ConfigError if there is no report."""
-    if (noise := read_dp_settings_from_summary(site.outline)[0]) is None:
-        raise ConfigError(f"site {site.name} has not reported its noise, so epsilon is unknown")
-    return noise
-
-
 def check_site_privacy_budgets(
     sim: Simulation, handshakes: Mapping[int, HandshakeReply], rounds_done: int
 ) -> dict[int, float]:
     """Check that each site's privacy budget covers the remaining rounds, and warn if it does not.
 
-    Args:
-        sim: The run.
-        handshakes: The sites' handshake replies, which report their budgets, by partition id.
-        rounds_done: The number of completed rounds.
+    The sites report their budgets in their `handshakes`, which are keyed by partition id.
 
     Returns:
         The number of DP-SGD steps left at each site that has a budget, by partition id.
@@ -161,17 +155,6 @@ def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, fl
     return noises
 
 
-def replace_noise_multipliers(
-    account: SiteAccount, noise_multipliers: Mapping[int, float]
-) -> SiteAccount:
-    """Return the privacy account with these noise multipliers, which are given by partition id."""
-    sites = [
-        (name, one._replace(noise=noise_multipliers.get(k, one.noise)))
-        for k, (name, one) in enumerate(account.sites)
-    ]
-    return replace(account, sites=sites, noise=max(one.noise for _, one in sites))
-
-
 def _format_noise_multiplier_hint(min_noise_multiplier: float) -> str:
     """Return a hint for a message on which `privacy.noise` would fit a site's privacy budget.
 
@@ -186,12 +169,8 @@ def print_epsilons(report: Mapping[str, Any]) -> None:
     """Print one line with the DP epsilon that each site has spent; nothing if none is reported."""
     sites = [site for site in report.get("sites", ()) if site["epsilon"] is not None]
     if epsilons := ", ".join(f"{site['name']} {float(site['epsilon']):.3g}" for site in sites):
-        print(
-            escape_control_characters(
-                f"epsilon of this run at delta {report['delta']:g}: {epsilons}"
-            ),
-            flush=True,
-        )
+        line = f"epsilon of this run at delta {report['delta']:g}: {epsilons}"
+        print(escape_control_characters(line), flush=True)
 
 
 @dataclass(eq=False)
@@ -246,7 +225,12 @@ class StepRecord:
                     noise,
                     calibrated.noise,
                 )
-        self._account = replace_noise_multipliers(self._account, self.noises)
+        noises = [
+            (name, one._replace(noise=self.noises.get(k, one.noise)))
+            for k, (name, one) in enumerate(self._account.sites)
+        ]
+        largest = max(one.noise for _, one in noises)
+        self._account = replace(self._account, sites=noises, noise=largest)
 
     def apply(self, done: int) -> Simulation:
         """Return the simulation whose privacy account reports the recorded steps.
@@ -335,12 +319,8 @@ def open_dp_step_record(
 ) -> tuple[StepRecord, Simulation]:
     """Load or create the file that counts the DP-SGD steps requested of each site.
 
-    Args:
-        sim: The run as it was planned.
-        sites: Its sites.
-        folder: Its folder.
-        progress: Progress of its checkpoint, if it has one.
-        was_attempted: Whether an earlier command has started the same run in the folder.
+    `sim` is the run as it was planned, and `progress` that of its checkpoint, if it has one.
+    `was_attempted` says whether an earlier command has started the same run in the folder.
 
     Returns:
         The record, and a simulation whose privacy accounting uses these counts and whose rounds are

@@ -206,12 +206,10 @@ class SiteRegistry:
         """Return the connected sites' partition ids; warn when a site leaves or returns."""
         present = self._refresh_nodes()
         absent = {*range(len(self.sites))} - present - self.lost
-        for partitions, status in (
-            (absent - self._absent, "absent"),
-            (self._absent - absent, "back"),
-        ):
-            for partition in sorted(partitions):
-                log.warning("site %s is %s", self.sites[partition].name, status)
+        for partition in sorted(absent - self._absent):
+            log.warning("site %s is absent", self.sites[partition].name)
+        for partition in sorted(self._absent - absent):
+            log.warning("site %s is back", self.sites[partition].name)
         self._absent = absent
         return present
 
@@ -220,10 +218,8 @@ class SiteRegistry:
     ) -> None:
         """Raise NodesMissing if a data fault or a lasting objection of a site stops the run.
 
-        Args:
-            partitions: The sites that the run wants to ask, including those without a node.
-            replies: Their latest replies, by partition id.
-            spare: The number of these sites that a run with `min_nodes` can do without.
+        `partitions` are the sites that the run wants to ask, including those without a node. A run
+        with `min_nodes` can do without `spare` of them.
         """
         try:
             self._check_faults(partitions, replies, spare)
@@ -369,7 +365,10 @@ class SiteRegistry:
             )
             if objection is None:
                 self._admit_node(greeting)
-                self._warn_if_code_differs(greeting.name, replies[greeting.machine.node])
+                digest = read_code_digest(replies[greeting.machine.node])
+                if digest not in (digest_code(), self._code_digests.get(greeting.name)):
+                    log.warning("site %s %s", greeting.name, CODE_MISMATCH_WARNING)
+                self._code_digests[greeting.name] = digest
             else:
                 objection = objection._replace(site=greeting.name, version=greeting.version)
                 self._exclude_node(greeting.machine.node, objection)
@@ -398,13 +397,6 @@ class SiteRegistry:
         self.node_names[machine.node] = greeting.name
         site.keeps_models = greeting.keeps_models
         site.record_reply_time()
-
-    def _warn_if_code_differs(self, name: str, reply: RecordDict) -> None:
-        """Warn once if a site's fedlocal code differs from the server's."""
-        digest = read_code_digest(reply)
-        if digest not in (digest_code(), self._code_digests.get(name)):
-            log.warning("site %s %s", name, CODE_MISMATCH_WARNING)
-        self._code_digests[name] = digest
 
     def _exclude_node(
         self, node: int, objection: HandshakeFailure, refusal: RecordDict | None = None

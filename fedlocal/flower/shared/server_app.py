@@ -68,7 +68,9 @@ def main(grid: Grid, context: Context) -> None:
     folder = JobFolder.from_context(context)
     process = ProcessState(folder)
     while True:
-        _await_job(folder)
+        began = monotonic()
+        while not folder.has_job():
+            sleep(choose_poll_interval(monotonic() - began, _POLL_SECONDS))
         folder.set_obstacle("")
         job = process.enter_job()
         job_grid = _RecordingGrid(grid)
@@ -84,13 +86,6 @@ def main(grid: Grid, context: Context) -> None:
         if not (is_idle and _release_job(job_grid, process)):
             return
         announce_pause()
-
-
-def _await_job(folder: JobFolder) -> None:
-    """Wait until the command submits a job."""
-    began = monotonic()
-    while not folder.has_job():
-        sleep(choose_poll_interval(monotonic() - began, _POLL_SECONDS))
 
 
 def _release_job(grid: _RecordingGrid, process: ProcessState) -> bool:

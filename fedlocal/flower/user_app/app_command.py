@@ -62,7 +62,7 @@ def _run_app(options: argparse.Namespace) -> None:
     """Run the Flower app in `options.folder` in this process, with the `--set` overrides."""
     from fedlocal.flower.user_app.inprocess import run_in_process
 
-    settings = read_app_settings(options.folder)
+    settings = _read_app_settings(options.folder)
     overrides = dict(one.partition("=")[::2] for one in options.set)
     unknown = overrides.keys() - settings["config"].keys()
     if unknown:
@@ -77,7 +77,7 @@ def _run_app(options: argparse.Namespace) -> None:
     run_in_process(server, client, options.nodes, settings["config"] | values)
 
 
-def read_app_settings(folder: Path) -> dict[str, Any]:
+def _read_app_settings(folder: Path) -> dict[str, Any]:
     """Read an app's pyproject.toml; return `serverapp`, `clientapp` and the flattened `config`.
 
     Raises:

@@ -4,13 +4,11 @@
 strategy and a ClientApp. The nodes reply one after another while messages are pushed. Each node has
 its own random number generators, so a run is reproducible.
 
-Apps that use Flower's legacy API (`server_fn`, `client_fn`, NumPyClient, workflows) run, too.
-Their server sums the models in an arbitrary order, so these apps are reproducible up to rounding.
+Apps that use Flower's legacy API (`server_fn`, `client_fn`, NumPyClient, workflows) run, too. Their
+server sums the models in an arbitrary order, so these apps are reproducible up to rounding.
 
 Where Flower's simulation and deployment differ, this module follows the deployment: a message's id
 is the hash of its content, and errors carry the exception's type and text.
-
-Simulated SuperNodes of an in-process run: they run the ClientApp and keep its Context.
 
 The nodes are isolated as processes would be: each node has its own random generators, and copies of
 messages and contexts that share nothing mutable with the original. A real run serializes everything
@@ -33,12 +31,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from flwr.app import (
     ArrayRecord,
-    ConfigRecord,
     Context,
     Error,
     Message,
     Metadata,
-    MetricRecord,
     RecordDict,
     UserConfig,
 )
@@ -63,7 +59,6 @@ _run_ids = count(1)
 
 # Above 32 bits, like the ids of a real run, and never equal to a partition id.
 FIRST_NODE_ID = 10_000_000_000
-AnyRecord = ArrayRecord | ConfigRecord | MetricRecord
 
 
 class Run(NamedTuple):
@@ -138,10 +133,20 @@ class InProcessGrid(Grid):
         """Create the simulated nodes; `run_in_process` describes the arguments."""
         self._run = Run(next(_run_ids))
         self._carry = carry
-        self._nodes = create_nodes(
-            client_app, self._run.run_id, num_supernodes, run_config or {}, node_configs, seed
-        )
-        self._mailbox = Mailbox(self._run.run_id)
+        if num_supernodes < 1:
+            raise ValueError(f"num_supernodes must be >= 1, got {num_supernodes}")
+        configs = [{}] * num_supernodes if node_configs is None else node_configs
+        if len(configs) != num_supernodes:
+            raise ValueError(
+                f"{len(configs)} node_configs for {num_supernodes} nodes; give one for each"
+            )
+        self._nodes = dict[int, _InProcessNode]()
+        for partition, config in enumerate(configs):
+            config = {"partition-id": partition, "num-partitions": num_supernodes, **config}
+            node_id = FIRST_NODE_ID + partition
+            context = create_context(self._run.run_id, node_id, config, run_config or {})
+            self._nodes[node_id] = _InProcessNode(client_app, context, seed)
+        self._mailbox = _Mailbox(self._run.run_id)
         # Time that a node took for each message of the last call.
         self._reply_seconds: dict[str, float] = {}
         # A ServerApp may push from several threads.
@@ -234,10 +239,10 @@ class InProcessGrid(Grid):
     def _transmit_message(self, message: Message) -> list[Message]:
         """Pass a message through the simulated network; return the messages that arrive."""
         # Copied when sent, since it may arrive later, and when received, since it may arrive twice.
-        return [copy_message(arrived) for arrived in self._carry(copy_message(message))]
+        return [_copy_message(arrived) for arrived in self._carry(_copy_message(message))]
 
 
-class Mailbox:
+class _Mailbox:
     """An in-memory stand-in for the SuperLink's message store.
 
     It tracks each message that the server has sent, and holds the reply until the server pulls it.
@@ -293,7 +298,7 @@ def _has_expired(metadata: Metadata) -> bool:
 
 
 @dataclass
-class InProcessNode:
+class _InProcessNode:
     """A simulated SuperNode that answers the server's messages by calling a ClientApp directly.
 
     Attributes:
@@ -343,32 +348,6 @@ class InProcessNode:
         return set_id_from_content(reply)
 
 
-def create_nodes(
-    client_app: ClientApp,
-    run_id: int,
-    num_nodes: int,
-    run_config: UserConfig,
-    node_configs: Sequence[UserConfig] | None,
-    seed: int,
-) -> dict[int, InProcessNode]:
-    """Create the simulated nodes of a run; return them by node id, in partition order.
-
-    `node_configs` has additional config entries for each node, if any. `seed` seeds the global
-    random number generators while a node handles a message.
-    """
-    if num_nodes < 1:
-        raise ValueError(f"num_supernodes must be >= 1, got {num_nodes}")
-    configs = [{}] * num_nodes if node_configs is None else node_configs
-    if len(configs) != num_nodes:
-        raise ValueError(f"{len(configs)} node_configs for {num_nodes} nodes; give one for each")
-    nodes_by_id = {}
-    for partition, config in enumerate(configs):
-        config = {"partition-id": partition, "num-partitions": num_nodes, **config}
-        context = create_context(run_id, FIRST_NODE_ID + partition, config, run_config)
-        nodes_by_id[context.node_id] = InProcessNode(client_app, context, seed)
-    return nodes_by_id
-
-
 def create_context(
     run_id: int, node_id: int, node_config: UserConfig, run_config: UserConfig
 ) -> Context:
@@ -378,7 +357,7 @@ def create_context(
     )
 
 
-def copy_message(message: Message) -> Message:
+def _copy_message(message: Message) -> Message:
     """Return a copy of the message with its own metadata, content and error."""
     if not message.has_content():
         return deepcopy(message)
@@ -386,7 +365,7 @@ def copy_message(message: Message) -> Message:
     empty = copy(message)
     empty.content = RecordDict()
     copied = deepcopy(empty)
-    copied.content = copy_records(message.content)
+    copied.content = _copy_records(message.content)
     return copied
 
 
@@ -396,21 +375,21 @@ def copy_context(context: Context) -> Context:
         context.run_id,
         context.node_id,
         dict(context.node_config),
-        copy_records(context.state),
+        _copy_records(context.state),
         dict(context.run_config),
         context.series_id,
     )
 
 
-def copy_records(records: RecordDict) -> RecordDict:
+def _copy_records(records: RecordDict) -> RecordDict:
     """Return an independent copy of a RecordDict; only the arrays' immutable bytes are shared."""
-    return RecordDict({key: _copy_record(record) for key, record in records.items()})
-
-
-def _copy_record(record: AnyRecord) -> AnyRecord:
-    """Return an independent copy of a record; only the arrays' immutable bytes are shared."""
     # An ArrayRecord made from a dict holds new Arrays around the same bytes.
-    return ArrayRecord(dict(record)) if isinstance(record, ArrayRecord) else deepcopy(record)
+    return RecordDict(
+        {
+            key: ArrayRecord(dict(record)) if isinstance(record, ArrayRecord) else deepcopy(record)
+            for key, record in records.items()
+        }
+    )
 
 
 @contextmanager

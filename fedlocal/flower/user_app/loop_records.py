@@ -131,10 +131,8 @@ def _decode_checked_record[Record: (RoundInstructions, TrainingReport)](
     Raises:
         ValueError: The checksum is wrong, or the other keys are not the tuple's fields.
     """
-    if values.get(CHECKSUM) != compute_checksum(values) or values.keys() != {
-        *record_class._fields,
-        CHECKSUM,
-    }:
+    expected_keys = {*record_class._fields, CHECKSUM}
+    if values.get(CHECKSUM) != compute_checksum(values) or values.keys() != expected_keys:
         raise ValueError(CHANGED_IN_TRANSIT)
     return record_class(**{key: values[key] for key in record_class._fields})
 
@@ -232,16 +230,11 @@ def select_common_metrics(metrics: list[RecordDict]) -> list[RecordDict]:
             "clients report different metrics; the means are of %s over %d of %d clients",
             names, len(complete), len(metrics),
         )  # fmt: skip
-    return [
-        RecordDict(
-            {
-                "metrics": MetricRecord(
-                    {key: one.metric_records["metrics"][key] for key, _ in common}
-                )
-            }
-        )
-        for one in complete
-    ]
+    selected = []
+    for one in complete:
+        record = MetricRecord({key: one.metric_records["metrics"][key] for key, _ in common})
+        selected.append(RecordDict({"metrics": record}))
+    return selected
 
 
 @dataclass(frozen=True)

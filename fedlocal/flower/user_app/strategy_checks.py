@@ -114,10 +114,7 @@ def check_optimizer_suits_strategy(
     For example, a drift correction may need plain SGD with one learning rate, and no momentum left
     from an earlier round. The check runs before each step.
 
-    Args:
-        strategy: The strategy.
-        optimizer: Optimizer of the user's loop, with its present settings.
-        is_first_step: Whether the optimizer has taken no step in this round.
+    `is_first_step` says that the optimizer has taken no step in this round.
     """
     groups = optimizer.param_groups
     if is_first_step and groups[0].get("momentum") and optimizer.state:

@@ -3,6 +3,7 @@
 import os
 import socket
 import sys
+import time
 from contextlib import contextmanager
 from threading import Lock
 from types import SimpleNamespace
@@ -16,9 +17,6 @@ from flwr.supernode import start_client_internal as node
 from flwr.supernode.fleet_http_client import FleetHttpClient
 
 from fedlocal.flower.deploy import flower_patches
-from fedlocal.flower.deploy import flower_patches as node_polling
-from fedlocal.flower.deploy import flower_patches as task_signal
-from fedlocal.flower.deploy import flower_patches as upload_timeouts
 
 TARGETS = {
     "_pull_and_store_message": node,
@@ -49,8 +47,8 @@ class Loop:
         self.poll_seconds = poll_seconds
         node.time = self
         node._pull_and_store_message = self.pull
-        monkeypatch.setattr(node_polling, "time", self)
-        node_polling.patch_node_polling(lambda: self.tasks.append(self.now))
+        monkeypatch.setattr(flower_patches, "time", self)
+        flower_patches.patch_node_polling(lambda: self.tasks.append(self.now))
 
     def monotonic(self):
         return self.now
@@ -106,7 +104,7 @@ def test_only_an_upload_gets_more_time_and_waits_for_its_turn(monkeypatch, size,
 
     timeouts = []
     uplink = Lock()
-    monkeypatch.setattr(upload_timeouts, "Lock", lambda: uplink)
+    monkeypatch.setattr(flower_patches, "Lock", lambda: uplink)
     flower_patches.patch_supernode(None)
     client = FleetHttpClient("http://127.0.0.1", verify=False)
     client._client = httpx.Client(transport=httpx.MockTransport(answer), timeout=30)
@@ -124,7 +122,7 @@ def test_a_dead_connection_is_retried_but_a_slow_or_unconfirmed_upload_is_not(
         raise timeout("timed out")
 
     requests = []
-    monkeypatch.setattr(upload_timeouts, "monotonic", iter(seconds).__next__)
+    monkeypatch.setattr(flower_patches, "monotonic", iter(seconds).__next__)
     flower_patches.patch_supernode(None)
     retries = fleet_http_connection.make_simple_http_retry_invoker()
     retries.wait_function = lambda _: None
@@ -143,8 +141,8 @@ def test_a_waiting_chunk_is_abandoned_too_but_the_next_reply_is_sent(monkeypatch
             uplink.send_chunk(Mock(side_effect=httpx.WriteTimeout("timed out")))
         yield
 
-    monkeypatch.setattr(upload_timeouts, "UPLOAD_SECONDS", 0)
-    uplink = upload_timeouts._Uplink()
+    monkeypatch.setattr(flower_patches, "UPLOAD_SECONDS", 0)
+    uplink = flower_patches._Uplink()
     uplink._lock = wait_for_slow_chunk()
     with pytest.raises(RuntimeError, match="to upload"):
         uplink.send_chunk(pytest.fail)
@@ -167,15 +165,16 @@ def test_a_connection_without_progress_is_closed_sooner(superlink_like):
 @pytest.mark.extended
 def test_a_task_wakes_the_launcher_and_a_closed_pipe_does_not(monkeypatch):
     pauses = []
-    monkeypatch.setattr(task_signal, "time", SimpleNamespace(sleep=pauses.append))
+    clock = SimpleNamespace(sleep=pauses.append, monotonic=time.monotonic)
+    monkeypatch.setattr(flower_patches, "time", clock)
     node._pull_and_store_message = lambda **_: 1
     reader, writer = os.pipe()
     with open(reader, "rb"), open(writer, "wb") as pipe:
         flower_patches.patch_supernode(SimpleNamespace(stdin=pipe))
         node._pull_and_store_message(receive=None, pull_object=None, confirm_message_received=None)
         pipe.close()
-        assert task_signal.wait_for_task_signal(reader, 3)
-        assert not task_signal.wait_for_task_signal(reader, 3)
+        assert flower_patches.wait_for_task_signal(reader, 3)
+        assert not flower_patches.wait_for_task_signal(reader, 3)
     assert pauses == [0.5]
 
 
@@ -197,7 +196,6 @@ def test_a_missing_target_skips_only_its_patches(monkeypatch, capsys, name, skip
 
 
 def test_a_missing_module_skips_its_patch(monkeypatch, capsys):
-    monkeypatch.delitem(sys.modules, upload_timeouts.__name__)
     monkeypatch.setitem(sys.modules, FleetHttpClient.__module__, None)
     flower_patches.patch_supernode(None)
     assert "patch for slow uploads" in capsys.readouterr().err

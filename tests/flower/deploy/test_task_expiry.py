@@ -4,15 +4,13 @@ import pytest
 from flwr.supercore.corestate.sql_corestate import SqlCoreState
 
 from fedlocal.flower.deploy import flower_patches
-from fedlocal.flower.deploy import flower_patches as message_storage
-from fedlocal.flower.deploy import flower_patches as task_expiry
 
 TARGET = "_cleanup_expired_task_tokens"
 
 
 @pytest.fixture(autouse=True)
 def no_other_patch(monkeypatch):
-    monkeypatch.setattr(message_storage, "patch_message_storage", lambda: None)
+    monkeypatch.setattr(flower_patches, "patch_message_storage", lambda: None)
 
 
 def test_frequent_requests_neither_repeat_nor_postpone_the_search(monkeypatch):
@@ -20,7 +18,7 @@ def test_frequent_requests_neither_repeat_nor_postpone_the_search(monkeypatch):
     monkeypatch.setattr(SqlCoreState, TARGET, searches.append)
     flower_patches.patch_superlink()
     for now in (0, 0.25, 0.75, 1, 1.5, 2.25, 9):
-        monkeypatch.setattr(task_expiry, "monotonic", lambda now=now: now)
+        monkeypatch.setattr(flower_patches, "monotonic", lambda now=now: now)
         getattr(SqlCoreState, TARGET)(now)
     assert searches == [0, 1, 2.25, 9]
 

@@ -5,10 +5,7 @@ import time
 import pytest
 
 from fedlocal.flower.protocol import transport
-from fedlocal.flower.protocol import transport as pending_reply
-from fedlocal.flower.protocol import transport as strict_grid
 from fedlocal.flower.server import attendance, dispatcher, objections, quorum, site_registry
-from fedlocal.flower.server import dispatcher as readiness
 from tests.support.flower.lab import Lab
 
 
@@ -26,8 +23,7 @@ def pauses_cost_nothing(monkeypatch):
 
     for module in (transport, site_registry, dispatcher):
         monkeypatch.setattr(module, "sleep", sleep)
-    asynchronous = dispatcher, readiness, pending_reply, objections
-    for module in (transport, site_registry, quorum, attendance, strict_grid, *asynchronous):
+    for module in (transport, site_registry, quorum, attendance, dispatcher, objections):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + slept[0])
 
 

@@ -1,11 +1,14 @@
-"""Decide whether a task may run under a site's rules. Nothing of the app is written or imported."""
+"""Answer a message under a site's rules: check the task, log it, and only then run the ClientApp.
+
+Nothing of the app is written or imported before the task is allowed.
+"""
 
 import json
 import os
 import sys
 import tomllib
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property
@@ -21,7 +24,6 @@ from flwr.app import Context, Error, Message
 
 from fedlocal.flower.deploy import submissions
 from fedlocal.flower.deploy.allow.overrides import (
-    ParsedOverride,
     build_override_refusal,
     check_overrides,
     parse_literal_overrides,
@@ -30,7 +32,7 @@ from fedlocal.flower.deploy.allow.rules import NotAllowed, SiteAllowlist, load_s
 from fedlocal.flower.deploy.submissions import PYPROJECT
 from fedlocal.flower.host.app_bundle import CLIENT_APP
 from fedlocal.flower.host.flower_internals import ErrorCode
-from fedlocal.flower.limits.settings import LIMITS_CONFIG_KEY, Limits
+from fedlocal.flower.limits.settings import LIMITS_CONFIG_KEY
 from fedlocal.flower.protocol.refusals import (
     BUDGET_SPENT,
     DECLINED,
@@ -58,6 +60,43 @@ _TAIL_BYTES = 1 << 20
 APPS_FOLDER = "allowed-apps"
 
 
+def run_client_app_if_allowed(
+    node_folder: Path, kind: str, app: bytes, message: Message, context: Context
+) -> Message:
+    """Check a server message against the site's allowlist, and run the ClientApp if permitted.
+
+    The decision is written to the site's audit log before any of the app's code runs.
+
+    The rules in `node_folder` are read for every message. `kind` is Flower's type of the task, and
+    `app` the Flower App Bundle. The `context` is changed in place.
+
+    Returns:
+        The ClientApp's reply, an error reply if the app raised an exception, or a refusal.
+    """
+    task = Task(
+        kind, message.metadata.run_id, Bundle(app), context.run_config, _read_overrides(message)
+    )
+    decision = _decide_admission(node_folder, task)
+    refusal = str(decision) if isinstance(decision, NotAllowed) else None
+    decision = _log_decision(node_folder, task, refusal) or decision
+    if isinstance(decision, NotAllowed):
+        return _refuse_task(str(decision), task, message, context)
+    context.node_config["requires-secure-aggregation"] = decision.secure_aggregation
+    context.node_config["allows-scores"] = decision.scores
+    context.node_config[LIMITS_CONFIG_KEY] = decision.limits.to_json()
+    try:
+        reply = task.bundle.load(node_folder / APPS_FOLDER)(message, context)
+    except Exception as error:
+        traceback.print_exc()
+        reason = f"{type(error).__name__}: {error}"
+        reply = Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)
+    # The ClientApp applies the rules that need the built run or the request.
+    refused = decode_refusal(reply.content) if reply.has_content() else None
+    if refused and refused[0] in (RUN_MISMATCH, DECLINED, BUDGET_SPENT):
+        _log_decision(node_folder, task, refused[1])
+    return reply
+
+
 class Task(NamedTuple):
     """The app and settings that the server asks a node to run for one message.
 
@@ -74,61 +113,6 @@ class Task(NamedTuple):
     bundle: Bundle
     run_config: Mapping[str, object]
     overrides: str | None
-
-
-def check_task_allowed(task: Task, rules: SiteAllowlist) -> None:
-    """Raise NotAllowed unless the site's allowlist permits the app and settings of a server task.
-
-    This checks the app's hash, Flower's run configuration, the Hydra overrides and any requirement
-    of secure aggregation, without importing the app.
-    """
-    if task.kind != CLIENT_TASK:
-        raise NotAllowed("apps", f"only ClientApps may run, and this task is a {task.kind}")
-    if task.bundle.hash not in rules.apps:
-        raise NotAllowed(
-            "apps",
-            f"the app {task.bundle.hash} is not listed. The site can review it, check its hash with"
-            " `fedlocal-deploy hash`, and then put this line under [allow] in its node.toml:"
-            f" apps = {json.dumps([*sorted(rules.apps), task.bundle.hash])}",
-        )
-    _check_app_enforces_limits(task.bundle, rules.limits)
-    _check_run_config(task, rules)
-    settings = parse_literal_overrides(task.overrides or "")
-    check_overrides(settings, rules.settings, task.bundle.files)
-    if rules.secure_aggregation:
-        _require_secure_aggregation(task.bundle, settings)
-
-
-def _check_app_enforces_limits(bundle: Bundle, limits: Limits) -> None:
-    """Raise NotAllowed if the app could bypass the site's limits or its privacy budget.
-
-    Only fedlocal's own ClientApp enforces these privacy limits. With a budget, the app may not
-    contain custom code either.
-    """
-    if (keys := limits.list_active_keys()) and bundle.client_app != CLIENT_APP:
-        raise NotAllowed(keys[0], f"only the ClientApp {CLIENT_APP} enforces this rule")
-    if limits.epsilon and bundle.files.keys() - _FILES_OF_EVERY_APP:
-        raise NotAllowed("epsilon", "a budget admits only built-in components; run without --app")
-
-
-def _check_run_config(task: Task, rules: SiteAllowlist) -> None:
-    """Raise NotAllowed for an entry of Flower's run configuration that the rules do not accept."""
-    # The hash covers the defaults.
-    defaults = flatten(task.bundle.app.get("config", {}))
-    for key, value in task.run_config.items():
-        text = f"{key}={str(value).lower() if isinstance(value, bool) else value}"
-        is_listed = key in _SERVER_KEYS or not rules.settings.isdisjoint((key, text))
-        if key in _SIMULATION_KEYS or not (is_listed or value == defaults.get(key)):
-            raise build_override_refusal(text, "is not accepted in the run configuration")
-
-
-def _require_secure_aggregation(bundle: Bundle, settings: Sequence[ParsedOverride]) -> None:
-    """Raise NotAllowed unless the run uses secure aggregation with fedlocal's ClientApp."""
-    # Another ClientApp could ignore the setting.
-    if bundle.client_app != CLIENT_APP:
-        raise NotAllowed("secure_aggregation", f"only the ClientApp {CLIENT_APP} masks its replies")
-    if {setting.key: setting.value for setting in settings}.get(SECURE_AGGREGATION_KEY) is not True:
-        raise NotAllowed("secure_aggregation", f"the run needs {SECURE_AGGREGATION_KEY}=true")
 
 
 @dataclass(frozen=True)
@@ -177,7 +161,89 @@ class Bundle:
         return resolve_name(self.client_app)
 
 
-def log_admission_decision(node_folder: Path, task: Task, refusal_reason: str | None) -> None:
+def _read_overrides(message: Message) -> str | None:
+    """Return a message's Hydra overrides; None if it is not one of fedlocal's messages.
+
+    This reads the same text as `records.decode_run_spec`, whose module imports torch.
+    """
+    record = message.content.config_records.get("pact") if message.has_content() else None
+    return None if record is None else str(record.get("overrides", ""))
+
+
+def _decide_admission(node_folder: Path, task: Task) -> SiteAllowlist | NotAllowed:
+    """Check a task against the section [allow] of the site's node.toml, which is read anew.
+
+    Returns:
+        The parsed rules if the task may run; otherwise a `NotAllowed` error, which is not raised.
+        Missing or unreadable rules also refuse the task.
+    """
+    try:
+        if (rules := load_site_allowlist(node_folder)) is None:
+            return NotAllowed("", "the rules were lifted, and the node has not been restarted")
+        check_task_allowed(task, rules)
+    except NotAllowed as refused:
+        return refused
+    except Exception as error:
+        return _print_error_and_build_refusal("the rules cannot be read or applied", error)
+    return rules
+
+
+def check_task_allowed(task: Task, rules: SiteAllowlist) -> None:
+    """Raise NotAllowed unless the site's allowlist permits the app and settings of a server task.
+
+    This checks the app's hash, whether the app enforces the site's limits, Flower's run
+    configuration, the Hydra overrides and any requirement of secure aggregation.
+    """
+    if task.kind != CLIENT_TASK:
+        raise NotAllowed("apps", f"only ClientApps may run, and this task is a {task.kind}")
+    if task.bundle.hash not in rules.apps:
+        raise NotAllowed(
+            "apps",
+            f"the app {task.bundle.hash} is not listed. The site can review it, check its hash with"
+            " `fedlocal-deploy hash`, and then put this line under [allow] in its node.toml:"
+            f" apps = {json.dumps([*sorted(rules.apps), task.bundle.hash])}",
+        )
+    # Another ClientApp could ignore the site's limits, or the setting for secure aggregation.
+    if (keys := rules.limits.list_active_keys()) and task.bundle.client_app != CLIENT_APP:
+        raise NotAllowed(keys[0], f"only the ClientApp {CLIENT_APP} enforces this rule")
+    if rules.limits.epsilon and task.bundle.files.keys() - _FILES_OF_EVERY_APP:
+        raise NotAllowed("epsilon", "a budget admits only built-in components; run without --app")
+    _check_run_config(task, rules)
+    settings = parse_literal_overrides(task.overrides or "")
+    check_overrides(settings, rules.settings, task.bundle.files)
+    if not rules.secure_aggregation:
+        return
+    if task.bundle.client_app != CLIENT_APP:
+        raise NotAllowed("secure_aggregation", f"only the ClientApp {CLIENT_APP} masks its replies")
+    if {setting.key: setting.value for setting in settings}.get(SECURE_AGGREGATION_KEY) is not True:
+        raise NotAllowed("secure_aggregation", f"the run needs {SECURE_AGGREGATION_KEY}=true")
+
+
+def _check_run_config(task: Task, rules: SiteAllowlist) -> None:
+    """Raise NotAllowed for an entry of Flower's run configuration that the rules do not accept."""
+    # The hash covers the defaults.
+    defaults = flatten(task.bundle.app.get("config", {}))
+    for key, value in task.run_config.items():
+        text = f"{key}={str(value).lower() if isinstance(value, bool) else value}"
+        is_listed = key in _SERVER_KEYS or not rules.settings.isdisjoint((key, text))
+        if key in _SIMULATION_KEYS or not (is_listed or value == defaults.get(key)):
+            raise build_override_refusal(text, "is not accepted in the run configuration")
+
+
+def _log_decision(node_folder: Path, task: Task, refusal_reason: str | None) -> NotAllowed | None:
+    """Record in the audit log that a task was allowed (`refusal_reason` is None), or why not.
+
+    Returns:
+        None on success. If the log cannot be written, an error with which to refuse the task.
+    """
+    try:
+        _log_admission_decision(node_folder, task, refusal_reason)
+    except OSError as error:
+        return _print_error_and_build_refusal("the audit log cannot be written", error)
+    return None
+
+
+def _log_admission_decision(node_folder: Path, task: Task, refusal_reason: str | None) -> None:
     """Append to the site's audit log whether a task from the server was allowed or refused.
 
     `refusal_reason` is the reason for refusing, or None if the task was allowed. The entry is
@@ -219,82 +285,6 @@ def _is_repeated_entry(line: bytes, tail: bytes) -> bool:
     return next((entry[2:] == [rest] for entry in entries if entry[1:2] == [run]), False)
 
 
-def run_client_app_if_allowed(
-    node_folder: Path, kind: str, app: bytes, message: Message, context: Context
-) -> Message:
-    """Check a server message against the site's allowlist, and run the ClientApp if permitted.
-
-    The decision is written to the site's audit log before any of the app's code runs.
-
-    Args:
-        node_folder: The folder with node.toml, whose rules are read for every message.
-        kind: Flower's type of the task.
-        app: The Flower App Bundle.
-        message: The server's message.
-        context: The run's context; changed in place.
-
-    Returns:
-        The ClientApp's reply, an error reply if the app raised an exception, or a refusal.
-    """
-    task = Task(
-        kind, message.metadata.run_id, Bundle(app), context.run_config, _read_overrides(message)
-    )
-    decision = _decide_admission(node_folder, task)
-    refusal = str(decision) if isinstance(decision, NotAllowed) else None
-    decision = _log_decision(node_folder, task, refusal) or decision
-    if isinstance(decision, NotAllowed):
-        return _refuse_task(str(decision), task, message, context)
-    context.node_config["requires-secure-aggregation"] = decision.secure_aggregation
-    context.node_config["allows-scores"] = decision.scores
-    context.node_config[LIMITS_CONFIG_KEY] = decision.limits.to_json()
-    reply = _run_client_app(task.bundle, node_folder / APPS_FOLDER, message, context)
-    # The ClientApp applies the rules that need the built run or the request.
-    refused = decode_refusal(reply.content) if reply.has_content() else None
-    if refused and refused[0] in (RUN_MISMATCH, DECLINED, BUDGET_SPENT):
-        _log_decision(node_folder, task, refused[1])
-    return reply
-
-
-def _log_decision(node_folder: Path, task: Task, refusal_reason: str | None) -> NotAllowed | None:
-    """Record in the audit log that a task was allowed (`refusal_reason` is None), or why not.
-
-    Returns:
-        None on success. If the log cannot be written, an error with which to refuse the task.
-    """
-    try:
-        log_admission_decision(node_folder, task, refusal_reason)
-    except OSError as error:
-        return _print_error_and_build_refusal("the audit log cannot be written", error)
-    return None
-
-
-def _read_overrides(message: Message) -> str | None:
-    """Return a message's Hydra overrides; None if it is not one of fedlocal's messages.
-
-    This reads the same text as `records.decode_run_spec`, whose module imports torch.
-    """
-    record = message.content.config_records.get("pact") if message.has_content() else None
-    return None if record is None else str(record.get("overrides", ""))
-
-
-def _decide_admission(node_folder: Path, task: Task) -> SiteAllowlist | NotAllowed:
-    """Check a task against the section [allow] of the site's node.toml, which is read anew.
-
-    Returns:
-        The parsed rules if the task may run; otherwise a `NotAllowed` error, which is not raised.
-        Missing or unreadable rules also refuse the task.
-    """
-    try:
-        if (rules := load_site_allowlist(node_folder)) is None:
-            return NotAllowed("", "the rules were lifted, and the node has not been restarted")
-        check_task_allowed(task, rules)
-    except NotAllowed as refused:
-        return refused
-    except Exception as error:
-        return _print_error_and_build_refusal("the rules cannot be read or applied", error)
-    return rules
-
-
 def _print_error_and_build_refusal(problem: str, error: Exception) -> NotAllowed:
     """Print `error` locally, and return a refusal for the server that names only the `problem`.
 
@@ -310,18 +300,5 @@ def _refuse_task(reason: str, task: Task, message: Message, context: Context) ->
     if task.overrides is None:
         return Message(Error(ErrorCode.LOAD_CLIENT_APP_EXCEPTION, reason), reply_to=message)
     site = context.node_config.get("site-name") or context.node_config.get("partition-id", "")
-    return Message(
-        add_site_name_and_version(encode_refusal(RUN_MISMATCH, reason), str(site)), reply_to=message
-    )
-
-
-def _run_client_app(
-    bundle: Bundle, apps_folder: Path, message: Message, context: Context
-) -> Message:
-    """Unpack the app under `apps_folder` and run it; an exception becomes an error reply."""
-    try:
-        return bundle.load(apps_folder)(message, context)
-    except Exception as error:
-        traceback.print_exc()
-        reason = f"{type(error).__name__}: {error}"
-        return Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)
+    refusal = encode_refusal(RUN_MISMATCH, reason)
+    return Message(add_site_name_and_version(refusal, str(site)), reply_to=message)

@@ -127,10 +127,8 @@ def serve_allowed_tasks(node_folder: Path, address: str, parent_pid: int) -> Non
 
     Each task is checked and answered in a forked process, one at a time.
 
-    Args:
-        node_folder: The folder whose node.toml has the allowlist, in its section [allow].
-        address: HOST:PORT of the SuperNode's Runtime API.
-        parent_pid: Id of the parent process; polling ends when that process exits.
+    `address` is HOST:PORT of the SuperNode's Runtime API, and `node_folder` has the node.toml with
+    the rules. Polling ends when the parent process exits.
     """
     api = RuntimeApi(address)
     signals = detach_standard_input()
@@ -142,11 +140,15 @@ def serve_allowed_tasks(node_folder: Path, address: str, parent_pid: int) -> Non
         elif child_pid := _fork():
             _wait_for_child(child_pid, parent_pid)
         else:
-            _run_and_exit(
-                partial(
-                    api.serve, claim, partial(run_client_app_if_allowed, node_folder, claim.kind)
-                )
-            )
+            try:
+                signal.signal(signal.SIGINT, signal.SIG_DFL)
+                api.serve(claim, partial(run_client_app_if_allowed, node_folder, claim.kind))
+                sys.stdout.flush()
+            except BaseException:
+                # The patched SuperNode then sends the server an error reply.
+                traceback.print_exc()
+            finally:
+                os._exit(0)
 
 
 def serve_tasks_without_allowlist(address: str, parent_pid: int) -> None:
@@ -156,9 +158,7 @@ def serve_tasks_without_allowlist(address: str, parent_pid: int) -> None:
     may wait for another. A ClientApp waits for the previous one, which stores the node's state
     only after it has replied.
 
-    Args:
-        address: HOST:PORT of the SuperNode's Runtime API.
-        parent_pid: Id of the parent process; polling ends when that process exits.
+    The arguments are those of `serve_allowed_tasks`.
     """
     api = RuntimeApi(address)
     signals = detach_standard_input()
@@ -253,21 +253,6 @@ def _wait_for_child(child_pid: int, parent_pid: int) -> None:
         if os.getppid() != parent_pid:
             os.kill(child_pid, signal.SIGKILL)
         time.sleep(_BUSY_SECONDS)
-
-
-def _run_and_exit(task: Callable[[], None]) -> NoReturn:
-    """Call `task` in this forked process, and then exit with code 0.
-
-    An exception is only printed; the patched SuperNode then sends the server an error reply.
-    """
-    try:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
-        task()
-        sys.stdout.flush()
-    except BaseException:
-        traceback.print_exc()
-    finally:
-        os._exit(0)
 
 
 if __name__ == "__main__":

@@ -53,16 +53,27 @@ _ALIASED_KEY = re.compile(
 _ADVICE = "the site can add it to allow.settings"
 
 
+class ParsedOverride(NamedTuple):
+    """A parsed Hydra override.
+
+    Attributes:
+        text: The override as it was given.
+        key: The dotted key, without a leading `+`.
+        value: The value as Hydra reads it; None for a deletion.
+    """
+
+    text: str
+    key: str
+    value: Any
+
+
 def check_overrides(
     settings: Sequence[ParsedOverride], allowed: Collection[str], files: Mapping[str, bytes]
 ) -> None:
     """Raise NotAllowed for the first override that the site does not accept.
 
-    Args:
-        settings: The overrides, in order.
-        allowed: The site's `allow.settings`: KEY or KEY=VALUE entries that extend the built-in
-            allowlist.
-        files: The content of the app's files by path, to verify that it defines each `_target_`.
+    `allowed` is the site's `allow.settings`, whose KEY or KEY=VALUE entries extend the built-in
+    allowlist. The app's `files`, by path, must define each `_target_`.
     """
     last_by_key = {setting.key: setting for setting in settings}
     datasets = {setting.text for setting in settings if setting.key == "dataset"}
@@ -75,9 +86,11 @@ def check_overrides(
         if setting.text.lstrip("+") in allowed:
             continue
         _check_dotted_options(setting, allowed, files)
+        # A dotted `model.forward` imports code, as a `_target_` does.
+        is_forward = setting.key == "model.forward" and isinstance(setting.value, str)
         if setting.key in OPTIONS:
             _check_config_group_option(setting, allowed)
-        elif setting.key.endswith("._target_") or _imports_model_forward_function(setting):
+        elif setting.key.endswith("._target_") or (is_forward and "." in setting.value):
             _check_import_target_allowed(setting, files)
         elif setting.key not in allowed:
             _check_key_and_value_allowed(
@@ -91,33 +104,19 @@ def _resolve_rule_alias(rule: str, settings: Mapping[str, ParsedOverride]) -> st
     For example, `strategy.optimizer` becomes `strategy.optimiser`. The entry is unchanged if the
     key may belong to a user's component, which has no such aliases.
 
-    Args:
-        rule: An entry of the site's `allow.settings`, KEY or KEY=VALUE.
-        settings: The run's last override of each key.
+    `settings` has the run's last override of each key.
     """
     if not (match := _ALIASED_KEY.match(rule)):
         return rule
     owner = match["owner"]
     # Unless the compressor's group is given, an experiment or a strategy chooses it.
-    groups = settings.keys() & {owner.partition(".")[0]} or settings.keys() & {
-        "strategy",
-        "experiment",
-    }
+    own_group = settings.keys() & {owner.partition(".")[0]}
+    groups = own_group or settings.keys() & {"strategy", "experiment"}
     is_builtin = all(settings[group].value in OPTIONS[group] for group in groups)
     is_replaced = any(key.endswith(f"{owner}._target_") for key in settings)
     if not (groups and is_builtin) or is_replaced:
         return rule
     return rule[: match.start("alias")] + to_stored_spelling(match["alias"]) + rule[match.end() :]
-
-
-def _imports_model_forward_function(setting: ParsedOverride) -> bool:
-    """Return whether an override sets `model.forward` to the dotted import path of a function.
-
-    Such a value imports code, so it must be checked like a Hydra `_target_`.
-    """
-    return (
-        setting.key == "model.forward" and isinstance(setting.value, str) and "." in setting.value
-    )
 
 
 def _check_dotted_options(
@@ -138,11 +137,7 @@ def _check_dotted_options(
 
 
 def _check_config_group_option(setting: ParsedOverride, allowed: Collection[str]) -> None:
-    """Raise NotAllowed if an override selects a Hydra config group option that is not allowed.
-
-    An option, as in `strategy=fedavg`, must be in fedlocal's built-in allowlist or in `allowed`,
-    the site's `allow.settings`.
-    """
+    """Raise NotAllowed unless a config group's option is built in or in `allow.settings`."""
     text, group, value = setting
     for option in value if isinstance(value, list) else [value]:
         is_known = option in (None, *OPTIONS[group]) or parse_import_path(group, option)
@@ -175,11 +170,7 @@ def _check_key_and_value_allowed(
 ) -> None:
     """Raise NotAllowed unless the allowlist `accepted.toml` permits an override's key and value.
 
-    Args:
-        setting: The override to check.
-        final_setting: The override that gives the same key its final value.
-        is_on_nodes: Whether each node reads its own data (`dataset=on_nodes`), and so ignores the
-            server's data paths.
+    `final_setting` is the override that gives the same key its final value.
     """
     text, key, value = setting
     if not any(key in keys for keys in (PLAIN, MAPPINGS, OFF, REPLACED, PATTERNS, BOUNDED)):
@@ -189,7 +180,7 @@ def _check_key_and_value_allowed(
             text, f"is not a whole number from 1 to {BOUNDED[key]}; {_ADVICE}"
         )
     # A mapping would be merged, and so set keys below this one.
-    if key not in MAPPINGS and any(isinstance(part, dict) for part in walk_nested(value)):
+    if key not in MAPPINGS and any(isinstance(part, dict) for part in _walk_nested(value)):
         raise build_override_refusal(text, "has a mapping as its value; set each key by itself")
     if _may_open_file_or_download(final_setting, is_on_nodes):
         raise build_override_refusal(
@@ -205,24 +196,10 @@ def _may_open_file_or_download(setting: ParsedOverride, is_on_nodes: bool) -> bo
     _, key, value = setting
     if key in PATTERNS:
         if isinstance(value, list):
-            return any(isinstance(part, str) for part in walk_nested(value))
+            return any(isinstance(part, str) for part in _walk_nested(value))
         return value is not None and not re.fullmatch(PATTERNS[key], str(value))
     is_set = value is not None and value is not False
     return is_set and (key in OFF or (key in REPLACED and not is_on_nodes))
-
-
-class ParsedOverride(NamedTuple):
-    """A parsed Hydra override.
-
-    Attributes:
-        text: The override as it was given.
-        key: The dotted key, without a leading `+`.
-        value: The value as Hydra reads it; None for a deletion.
-    """
-
-    text: str
-    key: str
-    value: Any
 
 
 def parse_literal_overrides(line: str) -> list[ParsedOverride]:
@@ -248,12 +225,12 @@ def build_override_refusal(override: str, reason: str) -> NotAllowed:
     return NotAllowed("settings", f"{override[:_MAX_QUOTED_CHARS]}{ellipsis} {reason}")
 
 
-def walk_nested(value: Any) -> Iterator[Any]:
+def _walk_nested(value: Any) -> Iterator[Any]:
     """Yield a value, and all keys and values that are nested in it."""
     yield value
     if isinstance(value, list | dict):
         for inner in [*value, *value.values()] if isinstance(value, dict) else value:
-            yield from walk_nested(inner)
+            yield from _walk_nested(inner)
 
 
 def _parse_literal_override(text: str, parser: OverridesParser) -> ParsedOverride:
@@ -264,7 +241,7 @@ def _parse_literal_override(text: str, parser: OverridesParser) -> ParsedOverrid
         value = parser.parse_overrides([text])[0].value()
     except HydraException, RecursionError:
         raise build_override_refusal(text, "cannot be parsed") from None
-    if not all(map(_is_literal, [text, *walk_nested(value)])):
+    if not all(map(_is_literal, [text, *_walk_nested(value)])):
         raise build_override_refusal(
             text, "has an interpolation, a sweep or a nested _target_; give a literal"
         )

@@ -12,16 +12,6 @@ from importlib.util import module_from_spec
 DASHBOARD = os.path.join("ray", "dashboard", "dashboard.py")
 
 
-def _set_home_with_ray_config(home: str) -> None:
-    """Set this process's home directory to `home`, and write an empty Ray cluster config there.
-
-    Ray's dashboard does not query cloud metadata addresses if it finds that file.
-    """
-    with open(os.path.join(home, "ray_bootstrap_config.yaml"), "w", encoding="utf-8") as file:
-        file.write("{}\n")
-    os.environ["HOME"] = os.environ["USERPROFILE"] = home
-
-
 def _run_shadowed_sitecustomize() -> None:
     """Run the next `sitecustomize` module on `sys.path`, if any, which this file shadows."""
     here = os.path.dirname(__file__)
@@ -33,5 +23,8 @@ def _run_shadowed_sitecustomize() -> None:
 
 if __name__ == "sitecustomize":
     if any(word.endswith(DASHBOARD) for word in sys.orig_argv):
-        _set_home_with_ray_config(os.environ["RAY_TMPDIR"])
+        home = os.environ["RAY_TMPDIR"]
+        with open(os.path.join(home, "ray_bootstrap_config.yaml"), "w", encoding="utf-8") as file:
+            file.write("{}\n")
+        os.environ["HOME"] = os.environ["USERPROFILE"] = home
     _run_shadowed_sitecustomize()

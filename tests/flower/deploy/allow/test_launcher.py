@@ -9,7 +9,6 @@ import pytest
 from flwr.supercore import constant
 
 from fedlocal.flower.deploy.allow import launcher
-from fedlocal.flower.deploy.allow import launcher as runtime_api
 from fedlocal.flower.deploy.submissions import store_app
 from fedlocal.flower.host import app_bundle
 from tests.support.deploy.hosts import until
@@ -50,7 +49,7 @@ ONLY_AT_SERVER = 'assert "superlink" in os.environ["FLWR_HOME"]'
 
 @pytest.mark.parametrize("kind", constant.TaskType)
 def test_a_task_gets_the_command_of_flowers_executor(kind):
-    command = runtime_api.RuntimeApi("127.0.0.1:1").build_command(runtime_api.TaskClaim(kind, "t"))
+    command = launcher.RuntimeApi("127.0.0.1:1").build_command(launcher.TaskClaim(kind, "t"))
     flag = constant.TASK_TYPE_TO_APPIO_API_ADDRESS_ARG[kind]
     assert command[:3] == [constant.TASK_TYPE_TO_COMMAND[kind], flag, "127.0.0.1:1"]
 
@@ -65,9 +64,9 @@ def test_only_the_generated_app_module_may_skip_pythons_cleanup(monkeypatch, tmp
 
 def test_a_task_waits_for_its_message(monkeypatch):
     answers = (SimpleNamespace(messages_list=messages) for messages in ([], ["late"]))
-    monkeypatch.setattr(runtime_api.RuntimeHttpClient, "PullMessages", lambda *_: next(answers))
-    runtime_api.patch_message_polling()
-    assert runtime_api.RuntimeHttpClient.PullMessages(None, None).messages_list == ["late"]
+    monkeypatch.setattr(launcher.RuntimeHttpClient, "PullMessages", lambda *_: next(answers))
+    launcher.patch_message_polling()
+    assert launcher.RuntimeHttpClient.PullMessages(None, None).messages_list == ["late"]
 
 
 @pytest.mark.parametrize(
@@ -92,7 +91,7 @@ def test_a_client_app_starts_once_the_last_one_has_stored_its_state(monkeypatch,
     monkeypatch.setattr(launcher, "_fork", lambda: events.append("fork") or len(events))
     monkeypatch.setattr(launcher, "detach_standard_input", lambda: 0)
     monkeypatch.setattr(launcher, "wait_for_task_signal", lambda *_: None)
-    monkeypatch.setattr(launcher.RuntimeApi, "acquire", lambda _: runtime_api.TaskClaim(kind, "t"))
+    monkeypatch.setattr(launcher.RuntimeApi, "acquire", lambda _: launcher.TaskClaim(kind, "t"))
     launcher.serve_tasks_without_allowlist("127.0.0.1:1", 1)
     assert events == expected
 
