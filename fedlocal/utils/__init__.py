@@ -1,1 +1,1 @@
-"""Helpers for all packages: checks of arguments, lazy imports, threads, devices."""
+"""Helpers for all packages: checks of arguments, imports, warnings, files and the machine."""

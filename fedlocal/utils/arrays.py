@@ -1,9 +1,8 @@
 """Type aliases for NumPy arrays, and indices of examples that need little memory.
 
-Indices of examples in little memory, for datasets with hundreds of millions of token windows.
-
-NumPy returns indices as int64, and its set operations make several copies of their input. The
-functions here return int32 where it suffices, and their temporary arrays are small.
+A dataset may have hundreds of millions of token windows. NumPy returns indices as int64, and its
+set operations make several copies of their input. The functions here return int32 where it
+suffices, and their temporary arrays are small.
 """
 
 from collections.abc import Iterator
@@ -22,10 +21,7 @@ BLOCK = 1 << 18
 
 
 def iterate_row_slices(count: int) -> Iterator[slice]:
-    """Yield consecutive slices of at most `BLOCK` indices that together cover `range(count)`.
-
-    Processing a large array slice by slice keeps the temporary arrays small.
-    """
+    """Yield consecutive slices of at most `BLOCK` indices that together cover `range(count)`."""
     return (slice(first, min(first + BLOCK, count)) for first in range(0, count, BLOCK))
 
 
@@ -40,10 +36,7 @@ def make_row_indices(count: int) -> Rows:
 
 
 def find_true_indices(mask: NDArray[np.bool_]) -> Rows:
-    """Return the indices at which a mask [n] is true, in increasing order.
-
-    Unlike `np.flatnonzero`, this returns int32 where that suffices, to save memory.
-    """
+    """Return the indices at which a mask [n] is true, in increasing order."""
     rows = np.empty(np.count_nonzero(mask), _choose_index_dtype(len(mask)))
     filled = 0
     for part in iterate_row_slices(len(mask)):

@@ -20,6 +20,20 @@ BYTES_PER_UNIT = {
 Numbers = float | list[float]
 
 
+class HookError(ValueError):
+    """Raised when a method that a user's class overrides returns a result that is invalid.
+
+    The command line prints the message without a traceback.
+    """
+
+
+class RankError(RuntimeError):
+    """Raised when another process of a run, a rank or an engine's node, fails or does not reply.
+
+    The command line prints the message without a traceback.
+    """
+
+
 def check_integer(key: str, value: Any, least: int | None = None, advice: str = "") -> None:
     """Raise ValueError unless `value` is an integer, and at least `least` if that is given.
 
@@ -53,13 +67,8 @@ def check_number(
 ) -> None:
     """Raise ValueError unless `value` is a number (not a string or boolean) within the bounds.
 
-    Args:
-        key: Name of the option.
-        value: Its value.
-        advice: End of the message about a number outside its range.
-        above: Exclusive lower bound, if any.
-        least: Inclusive lower bound, if any.
-        infinite: Whether a bounded number may be infinite.
+    `above` is an exclusive lower bound and `least` an inclusive one. A bounded number must be
+    finite unless `infinite` is set. A message about the range of option `key` ends with `advice`.
 
     >>> check_number("lr", "0.1")
     Traceback (most recent call last):
@@ -92,23 +101,14 @@ def check_types(**arguments: tuple[Any, type]) -> None:
     for key, (value, kind) in arguments.items():
         if value is not None and not isinstance(value, kind):
             article = "an" if kind.__name__[0] in "AEIOU" else "a"
-            intended = _guess_intended_class(value, kind)
+            # The user may have given a subclass or its name in place of an instance.
+            name = getattr(value, "__name__", str(value)).replace("_", "").lower()
+            classes = [kind]
+            for each in classes:
+                classes += each.__subclasses__()
+            intended = next((each for each in classes if each.__name__.lower() == name), kind)
             advice = "" if isabstract(intended) else f"; write {intended.__name__}(...)"
             raise ValueError(f"{key} must be {article} {kind.__name__}, got {value!r}{advice}")
-
-
-def _guess_intended_class(value: Any, expected_class: type) -> type:
-    """Guess which class a user meant to instantiate, for the hint in a wrong-type error.
-
-    `value` is what the user passed instead of an instance of `expected_class`, such as a class or a
-    string. The result is the subclass of `expected_class` with the same name, ignoring case and the
-    underscores in `value`, or `expected_class` itself if there is none.
-    """
-    name = getattr(value, "__name__", str(value)).replace("_", "").lower()
-    classes = [expected_class]
-    for each in classes:
-        classes += each.__subclasses__()
-    return next((each for each in classes if each.__name__.lower() == name), expected_class)
 
 
 def did_you_mean(name: str, names: Iterable[str]) -> str:
@@ -125,33 +125,8 @@ def format_suggestions(names: Sequence[str]) -> str:
     return f" (did you mean {' or '.join(names)}?)" if names else ""
 
 
-class HookError(ValueError):
-    """Raised when a method that a user's class overrides returns a result that is invalid.
-
-    The command line prints the message without a traceback.
-    """
-
-
-def list_causes(error: BaseException) -> list[BaseException]:
-    """Return an error followed by its chain of `__cause__` errors, stopping at any cycle."""
-    causes = [error]
-    while (earlier := causes[-1].__cause__) is not None and earlier not in causes:
-        causes.append(earlier)
-    return causes
-
-
-class RankError(RuntimeError):
-    """Raised when another process of a run, a rank or an engine's node, fails or does not reply.
-
-    The command line prints the message without a traceback.
-    """
-
-
 def parse_seconds(text: str) -> Numbers:
     """Parse a duration such as "50ms", or a comma-separated list of durations, into seconds.
-
-    Raises:
-        ValueError: A part is not a number with a unit of time.
 
     >>> parse_seconds("50ms"), parse_seconds("0")
     (0.05, 0.0)
@@ -162,15 +137,10 @@ def parse_seconds(text: str) -> Numbers:
 def parse_bandwidth(text: str) -> Numbers:
     """Parse a bandwidth such as "100Mbit", or a comma-separated list, into bytes per second.
 
-    Raises:
-        ValueError: A part is not a number with a unit of bits or bytes.
-
     >>> parse_bandwidth("100Mbit"), parse_bandwidth("12.5MB/s")
     (12500000.0, 12500000.0)
     """
-    return _parse_quantities(
-        text, BYTES_PER_UNIT, "a bandwidth", "100Mbit or 12.5MB", suffix_pattern="(?:/s)?"
-    )
+    return _parse_quantities(text, BYTES_PER_UNIT, "a bandwidth", "100Mbit or 12.5MB", "(?:/s)?")
 
 
 def _parse_quantities(
@@ -178,41 +148,24 @@ def _parse_quantities(
 ) -> Numbers:
     """Parse comma-separated numbers with units into the base unit; a single one gives a float.
 
-    Args:
-        text: The quantities, such as "50ms,1s".
-        units: Size of each accepted unit in the base unit.
-        kind: Name of the quantity for the error message, such as "a time".
-        example: A valid text for the error message.
-        suffix_pattern: Regular expression for the text after the unit, such as an optional "/s".
+    `units` has the size of each unit in the base unit, and `suffix_pattern` matches what may follow
+    a unit. `kind` and `example` are for the error message.
     """
-    numbers = [
-        _parse_quantity(part.strip(), units, kind, example, suffix_pattern)
-        for part in text.split(",")
-    ]
+    pattern = rf"(\d+\.?\d*|\.\d+)(e[+-]?\d+)? *({'|'.join(units)}){suffix_pattern}"
+    numbers = list[float]()
+    for part in map(str.strip, text.split(",")):
+        if part == "0":
+            numbers.append(0.0)
+        elif match := fullmatch(pattern, part):
+            number = float(match[1] + (match[2] or ""))
+            # A product of floats would make 9ms differ from 0.009.
+            numbers.append(float(Decimal(str(number)) * Decimal(str(units[match[3]]))))
+        else:
+            raise ValueError(
+                f"{part!r} is not {kind}: write a number and one of {', '.join(units)}, as in"
+                f" {example}"
+            )
     return numbers[0] if len(numbers) == 1 else numbers
-
-
-def _parse_quantity(
-    text: str, units: dict[str, float], kind: str, example: str, suffix_pattern: str
-) -> float:
-    """Parse a number with a unit, and convert it to the base unit.
-
-    Args:
-        text: The quantity, such as "50ms".
-        units: Size of each accepted unit in the base unit.
-        kind: Name of the quantity for the error message, such as "a time".
-        example: A valid text for the error message.
-        suffix_pattern: Regular expression for the text after the unit.
-    """
-    if text == "0":
-        return 0.0
-    match = fullmatch(rf"(\d+\.?\d*|\.\d+)(e[+-]?\d+)? *({'|'.join(units)}){suffix_pattern}", text)
-    if match is None:
-        raise ValueError(
-            f"{text!r} is not {kind}: write a number and one of {', '.join(units)}, as in {example}"
-        )
-    # A product of floats would make 9ms differ from 0.009.
-    return float(Decimal(str(float(match[1] + (match[2] or "")))) * Decimal(str(units[match[3]])))
 
 
 class MethodError(HookError):
@@ -223,3 +176,11 @@ class MethodError(HookError):
     """
 
     is_located = False
+
+
+def list_causes(error: BaseException) -> list[BaseException]:
+    """Return an error followed by its chain of `__cause__` errors, stopping at any cycle."""
+    causes = [error]
+    while (earlier := causes[-1].__cause__) is not None and earlier not in causes:
+        causes.append(earlier)
+    return causes

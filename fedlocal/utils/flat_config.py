@@ -25,8 +25,8 @@ def flatten(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 def is_non_cpu_device_setting(key: str, value: Any) -> bool:
     """Return whether a configuration entry sets `device` to anything other than the CPU.
 
-    This includes "auto". Runs that differ only in such an entry
-    count as the same experiment. For example, a run may be resumed on another GPU.
+    This includes "auto". Runs that differ only in such an entry count as the same experiment. For
+    example, a run may be resumed on another GPU.
 
     >>> [is_non_cpu_device_setting("device", name) for name in ("auto", "cuda", "cuda:1", "cpu")]
     [True, True, True, False]
@@ -38,12 +38,7 @@ def read_effective_setting_changes(metadata: Mapping[str, Any]) -> dict[str, Any
     """Return the settings whose effective value in a run replaced the top-level config value.
 
     For example, a strategy may have its own learning rate, which takes precedence over `lr`.
-
-    Args:
-        metadata: Contents of the run's `summary.json` or `origin.json`.
-
-    Returns:
-        The value that the run actually used, by config key. None marks a setting that was ignored.
+    `metadata` is the run's `summary.json` or `origin.json`. None marks an ignored setting.
 
     >>> strategy = {"_target_": "strategies.diloco", "lr": 0.001}
     >>> read_effective_setting_changes({"config": {"lr": 0.3, "strategy": strategy}})
@@ -62,10 +57,7 @@ def to_effective_overrides(
 ) -> list[str]:
     """Rewrite a run's command-line overrides to show the values that the run actually used.
 
-    Args:
-        overrides: Hydra overrides of the form "key=value".
-        effective_values: Actual values by config key. None marks an ignored setting, whose override
-            is dropped. Overrides of keys that are not listed stay unchanged.
+    None in `effective_values` marks an ignored setting, whose override is dropped.
 
     >>> to_effective_overrides(["strategy=diloco", "lr=0.3"], {"lr": 0.001})
     ['strategy=diloco', 'lr=0.001']

@@ -24,6 +24,38 @@ IMPORTED_AT = time_ns()
 PACKAGES = ("strategies", "partitions", "conf")
 
 
+def create_lazy_exports(
+    package: str, submodules: Mapping[str, str]
+) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
+    """Return the module-level `__getattr__` and `__dir__` for a package with lazy imports.
+
+    A public name is imported only when it is first accessed, so commands that do not need torch
+    start without importing it. `submodules` maps each public name to the submodule that defines it.
+    """
+
+    def import_attribute(name: str) -> Any:
+        if name not in submodules:
+            folder = Path(sys.modules[package].__path__[0], name)
+            if name.islower() and (folder / "__init__.py").is_file():
+                return import_module(f"{package}.{name}")
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        return getattr(import_module(f"{package}.{submodules[name]}"), name)
+
+    def list_names() -> list[str]:
+        return sorted({*vars(sys.modules[package]), *submodules})
+
+    return import_attribute, list_names
+
+
+def install_shadowed_package_finder() -> None:
+    """Install the import hook for users' modules named `strategies`, `partitions` or `conf`.
+
+    fedlocal's packages with these names then stay importable as `fedlocal.<name>`.
+    """
+    if not any(isinstance(finder, ShadowedPackageFinder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, ShadowedPackageFinder())
+
+
 class ShadowedPackageFinder(MetaPathFinder):
     """Import finder for `strategies`, `partitions` and `conf`, which a user's modules may shadow.
 
@@ -81,10 +113,7 @@ class ShadowingModuleLoader(SourceFileLoader):
 
 
 def _get_bundled_attribute(package: str, name: str) -> Any:
-    """Return the attribute `name` of `fedlocal.<package>`, or raise AttributeError.
-
-    This is the fallback `__getattr__` of a user's module that has the same name as the package.
-    """
+    """Return an attribute of `fedlocal.<package>`; the `__getattr__` of a module that hides it."""
     bundled = import_module(f"fedlocal.{package}")
     if name.startswith("__") or not hasattr(bundled, name):
         raise AttributeError(f"module {package!r} has no attribute {name!r}", name=name)
@@ -157,43 +186,3 @@ def qualify_targets(config: Any) -> Any:
         key: qualify_target(value) if key == "_target_" else qualify_targets(value)
         for key, value in config.items()
     }
-
-
-def install_shadowed_package_finder() -> None:
-    """Install the import hook for users' modules named `strategies`, `partitions` or `conf`.
-
-    fedlocal's packages with these names then stay importable as `fedlocal.<name>`.
-    """
-    if not any(isinstance(finder, ShadowedPackageFinder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, ShadowedPackageFinder())
-
-
-def create_lazy_exports(
-    package: str, submodules: Mapping[str, str]
-) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
-    """Return the module-level `__getattr__` and `__dir__` for a package with lazy imports.
-
-    A public name is imported only when it is first accessed, so commands that do not need torch
-    start without importing it.
-
-    Args:
-        package: The package's `__name__`.
-        submodules: Maps each public name to the submodule that defines it.
-    """
-
-    def import_attribute(name: str) -> Any:
-        if name not in submodules:
-            if name.islower() and _has_subpackage(package, name):
-                return import_module(f"{package}.{name}")
-            raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        return getattr(import_module(f"{package}.{submodules[name]}"), name)
-
-    def list_names() -> list[str]:
-        return sorted({*vars(sys.modules[package]), *submodules})
-
-    return import_attribute, list_names
-
-
-def _has_subpackage(package: str, name: str) -> bool:
-    """Return whether an imported package has a subpackage `name`, without importing the latter."""
-    return Path(sys.modules[package].__path__[0], name, "__init__.py").is_file()

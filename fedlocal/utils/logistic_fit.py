@@ -73,11 +73,7 @@ def fit_logistic_by_newton(
     """Fit a logistic regression by Newton's method; return the coefficients and their covariance.
 
     The features must be linearly independent, and scaled to a magnitude of about 1.
-
-    Args:
-        compute_sums: Function that maps coefficients to the log-likelihood, its gradient and the
-            Fisher information, each summed over all examples.
-        num_coefficients: Number d of coefficients.
+    `compute_sums` returns the sums over all examples at some coefficients.
 
     >>> x, y = np.ones((4, 1)), np.array([0, 1, 1, 1])
     >>> fit = fit_logistic_by_newton(lambda at: compute_likelihood_sums(x, y, at), 1)

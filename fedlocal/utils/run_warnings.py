@@ -2,7 +2,7 @@
 
 Code warns through `get_logger`, with `warn` or with `print_warning`. Each of them also adds the
 message to the `WarningLog` of the current context, so the jobs of a stack keep separate logs.
-This module imports nothing of fedlocal, so that every package can use it.
+This module imports only `checks` of fedlocal, so that every package can use it.
 """
 
 import logging
@@ -57,11 +57,19 @@ class WarningLog:
         self.extend(messages or {})
 
     def extend(self, messages: Mapping[str, str]) -> None:
-        """Add the messages that are new, with their categories."""
+        """Add the messages that are new, with their categories; past a limit, add one notice."""
         with LOG_LOCK:
             count = len(self.messages)
-            for message, category in messages.items():
-                self._add_message(message[:MAX_CHARACTERS], category)
+            for text, category in messages.items():
+                message = text[:MAX_CHARACTERS]
+                if message in self.messages:
+                    continue
+                pattern = _NUMBERS.sub("0", message)
+                if len(self.messages) >= MAX_MESSAGES or self._similar[pattern] >= MAX_SIMILAR:
+                    self.messages[OVERFLOW_MESSAGE] = LOG_CATEGORY
+                else:
+                    self.messages[message] = category
+                    self._similar[pattern] += 1
             if self.on_change is not None and len(self.messages) > count:
                 self.on_change()
 
@@ -75,17 +83,6 @@ class WarningLog:
         """Remove all messages."""
         self.messages.clear()
         self._similar.clear()
-
-    def _add_message(self, message: str, category: str) -> None:
-        """Store a new message, or an overflow notice past the total or similarity limit."""
-        if message in self.messages:
-            return
-        pattern = _NUMBERS.sub("0", message)
-        if len(self.messages) >= MAX_MESSAGES or self._similar[pattern] >= MAX_SIMILAR:
-            self.messages[OVERFLOW_MESSAGE] = LOG_CATEGORY
-        else:
-            self.messages[message] = category
-            self._similar[pattern] += 1
 
 
 class _WarningCollectionScope(NamedTuple):
@@ -267,9 +264,7 @@ def record_warnings(messages: Mapping[str, str]) -> None:
     `suppress_warnings`, only messages of the category "log" are stored.
     """
     if _is_suppressed.get():
-        messages = {
-            text: category for text, category in messages.items() if category == LOG_CATEGORY
-        }
+        messages = {text: kind for text, kind in messages.items() if kind == LOG_CATEGORY}
     if (collected := _find_active_warning_log()) is not None:
         collected.extend(messages)
     # Another thread may belong to a private run, whose warnings must not reach the next run.

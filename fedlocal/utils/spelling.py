@@ -35,11 +35,8 @@ def accept_aliases[**P, R](function: Callable[P, R]) -> _AliasedFunction[P, R]:
 
     For example, `optimizer=` is passed on as `optimiser=`. Giving both raises TypeError.
     """
-    aliases = [
-        alias
-        for alias in STORED_SPELLINGS
-        if STORED_SPELLINGS[alias] in read_signature(function).parameters
-    ]
+    parameters = read_signature(function).parameters
+    aliases = [alias for alias, stored in STORED_SPELLINGS.items() if stored in parameters]
 
     @wraps(function)
     def call(*args: Any, **named: Any) -> R:
@@ -82,8 +79,5 @@ def match_spelling(name: str, valid_names: Collection[str]) -> str:
     For example, "optimizer" becomes "optimiser" if only the British form is valid. A name that is
     valid as it is, or in neither spelling, is returned unchanged.
     """
-    return (
-        to_stored_spelling(name)
-        if name not in valid_names and to_stored_spelling(name) in valid_names
-        else name
-    )
+    stored = to_stored_spelling(name)
+    return stored if name not in valid_names and stored in valid_names else name

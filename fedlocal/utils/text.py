@@ -1,16 +1,7 @@
-r"""Format text for users: escape it for a terminal, table or page, and choose plurals.
+"""Format text for users: escape it for a terminal, table or page, and choose plurals.
 
-| place | function | what it changes |
-|---|---|---|
-| a terminal line, a message, a log | `escape_control_characters` | control characters become
-`\x1b`, `\n` | | a table or a progress bar of rich | `escape_rich` | the same; brackets and colons
-are no markup | | a cell of a Markdown table | `escape_markdown` | the same; backslashes or entities
-for markup | | LaTeX | `escape_latex` | the same; commands for characters with a meaning | | a
-matplotlib figure | `escape_matplotlib` | the same for what the font lacks, too; no formulas | | a
-page, a figure of plotly | `escape_html` | the same; entities for markup | | a CSV cell |
-`escape_csv_cell` | a quote before what a spreadsheet would run as a formula |
-
-Text is made safe once, where it is written; everywhere else it stays as it was typed.
+Text is made safe once, where it is written; everywhere else it stays as it was typed. Each kind of
+output has its function: `escape_control_characters` serves terminals, messages and logs.
 """
 
 import re
@@ -79,9 +70,8 @@ def escape_markdown(text: str) -> str:
     >>> print(escape_markdown("[4,3] *a* b_c [x](y)"))
     [4,3] \*a\* b_c [x]\(y)
     """
-    return MARKDOWN_SYNTAX.sub(r"\\\g<0>", escape_control_characters(text)).translate(
-        MARKDOWN_ENTITIES
-    )
+    escaped = MARKDOWN_SYNTAX.sub(r"\\\g<0>", escape_control_characters(text))
+    return escaped.translate(MARKDOWN_ENTITIES)
 
 
 def escape_latex(text: str) -> str:

@@ -34,7 +34,13 @@ def pack_bits(values: NDArray[np.int64], bits: int) -> NDArray[np.uint8]:
         if len(part) % layout.integers:
             part = np.pad(part, (0, -len(part) % layout.integers))
         joined = _pack_lanes(part.view("<u8"), layout.lane, bits)
-        _pack_fields_into_words(packed[first:last], joined.reshape(last - first, -1), layout)
+        # Concatenate each group's fields of `width` bits. A field may span two words.
+        fields = joined.reshape(last - first, -1)
+        for place in range(fields.shape[1]):
+            word, shift = divmod(place * layout.width, 64)
+            packed[first:last, word] |= fields[:, place] << np.uint64(shift)
+            if shift + layout.width > 64:
+                packed[first:last, word + 1] |= fields[:, place] >> np.uint64(64 - shift)
     return packed.reshape(-1).view(np.uint8)[: -(-len(values) * bits // 8)]
 
 
@@ -50,9 +56,15 @@ def unpack_bits(data: bytes, bits: int, length: int) -> NDArray[np.int64]:
     packed = np.frombuffer(whole, "<u8").reshape(groups, layout.words)
     values = np.empty(groups * layout.integers, np.int64)
     for first, last in _iter_block_ranges(groups, layout):
-        lanes = _unpack_lanes(
-            _unpack_fields_from_words(packed[first:last], layout), layout.lane, bits
-        )
+        # Split each group's words into fields of `width` bits, with one uint64 per field.
+        fields = np.empty((last - first, layout.integers * layout.lane // 64), np.uint64)
+        for place in range(fields.shape[1]):
+            word, shift = divmod(place * layout.width, 64)
+            number = packed[first:last, word] >> np.uint64(shift)
+            if shift + layout.width > 64:
+                number |= packed[first:last, word + 1] << np.uint64(64 - shift)
+            np.bitwise_and(number, _make_lane_mask(layout.width, 64), out=fields[:, place])
+        lanes = _unpack_lanes(fields.reshape(-1), layout.lane, bits)
         values[first * layout.integers : last * layout.integers] = lanes.view(layout.dtype)
     return values[:length]
 
@@ -90,15 +102,7 @@ def _compute_packing_layout(bits: int) -> _BitPackingLayout:
 
 
 def _iter_block_ranges(num_groups: int, layout: _BitPackingLayout) -> Iterator[tuple[int, int]]:
-    """Split the integers to pack or unpack into blocks that fit in the CPU cache.
-
-    Args:
-        num_groups: Total number of groups, each of which consists of `layout.integers` integers.
-        layout: Sizes for bit-packing the integers.
-
-    Returns:
-        The half-open range (start, stop) of the group indices in each block.
-    """
+    """Return the half-open ranges of groups of integers that fit in the CPU cache together."""
     step = BLOCK // layout.integers
     return ((first, min(first + step, num_groups)) for first in range(0, num_groups, step))
 
@@ -115,12 +119,8 @@ def _make_lane_mask(value_bits: int, lane_bits: int) -> np.uint64:
 def _pack_lanes(words: Words, lane_bits: int, value_bits: int) -> Words:
     """Move the small integers within each 64-bit word together at the word's low end.
 
-    Neighboring fields are joined in pairs, then in fours, then in eights, until no gap remains.
-
-    Args:
-        words: Words that hold one integer in each field of `lane_bits` bits.
-        lane_bits: Bits per integer before packing: 8, 16, 32 or 64.
-        value_bits: Bits per integer after packing. Higher bits are discarded.
+    Each integer has a lane of 8, 16, 32 or 64 bits, of which the lowest `value_bits` are kept.
+    Neighboring lanes are joined in pairs, then in fours, then in eights, until no gap remains.
     """
     words = words & _make_lane_mask(value_bits, lane_bits)
     while lane_bits < 64:
@@ -133,47 +133,10 @@ def _pack_lanes(words: Words, lane_bits: int, value_bits: int) -> Words:
 
 
 def _unpack_lanes(words: Words, lane_bits: int, value_bits: int) -> Words:
-    """Spread the small integers within each 64-bit word out into zero-padded fields (lanes).
-
-    Args:
-        words: Words that each hold 64 / `lane_bits` integers, without gaps, at their low end.
-        lane_bits: Bits per integer after unpacking: 8, 16, 32 or 64.
-        value_bits: Bits per integer before unpacking.
-    """
+    """Spread the integers of each word out into zero-padded lanes; the inverse of `_pack_lanes`."""
     if lane_bits == 64:
         return words
     words = _unpack_lanes(words, 2 * lane_bits, 2 * value_bits)
-    upper = words & (_make_lane_mask(value_bits, 2 * lane_bits) << np.uint64(value_bits))
-    return (words & _make_lane_mask(value_bits, 2 * lane_bits)) | (
-        upper << np.uint64(lane_bits - value_bits)
-    )
-
-
-def _pack_fields_into_words(packed: Words, fields: Words, layout: _BitPackingLayout) -> None:
-    """Concatenate bit fields into 64-bit words in place; a field may span two words.
-
-    Args:
-        packed: Zero-filled output, [groups, layout.words].
-        fields: Values of `layout.width` bits each, [groups, fields per group].
-        layout: Sizes for bit-packing.
-    """
-    for place in range(fields.shape[1]):
-        word, shift = divmod(place * layout.width, 64)
-        packed[:, word] |= fields[:, place] << np.uint64(shift)
-        if shift + layout.width > 64:
-            packed[:, word + 1] |= fields[:, place] >> np.uint64(64 - shift)
-
-
-def _unpack_fields_from_words(packed: Words, layout: _BitPackingLayout) -> Words:
-    """Split a bit stream of 64-bit words into consecutive fields of `layout.width` bits.
-
-    `packed` has the shape [groups, layout.words]. The result is flat, with one uint64 per field.
-    """
-    joined = np.empty((len(packed), layout.integers * layout.lane // 64), np.uint64)
-    for place in range(joined.shape[1]):
-        word, shift = divmod(place * layout.width, 64)
-        number = packed[:, word] >> np.uint64(shift)
-        if shift + layout.width > 64:
-            number |= packed[:, word + 1] << np.uint64(64 - shift)
-        np.bitwise_and(number, _make_lane_mask(layout.width, 64), out=joined[:, place])
-    return joined.reshape(-1)
+    mask = _make_lane_mask(value_bits, 2 * lane_bits)
+    upper = words & (mask << np.uint64(value_bits))
+    return (words & mask) | (upper << np.uint64(lane_bits - value_bits))

@@ -34,12 +34,7 @@ class Adapter(NamedTuple):
 
 
 def find_adapters(model: nn.Module) -> tuple[Adapter, ...]:
-    """Describe each peft LoRA adapter of the model that has a trainable factor A or B.
-
-    Raises:
-        ValueError: The model trains no adapter, or an adapter is not a plain product of two
-            matrices.
-    """
+    """Describe each peft LoRA adapter with a trainable factor; raise ValueError without one."""
     adapters = [
         _inspect_lora_layer(name, module)
         for name, module in model.named_modules()
@@ -62,13 +57,7 @@ def find_tied_parameter_names(model: nn.Module) -> set[str]:
 
 
 def _inspect_lora_layer(layer_name: str, module: Any) -> Adapter:
-    """Return the parameter names and scale of the LoRA adapter in the peft layer `module`.
-
-    `layer_name` is the layer's dotted name in the model.
-
-    Raises:
-        ValueError: The layer has several adapters, is not linear, or uses a variant such as DoRA.
-    """
+    """Return the adapter of a peft layer; raise ValueError unless it is one plain product B A."""
     if reason := _explain_unsupported_lora(module):
         raise ValueError(
             f"this method combines one product B A for each linear layer, and {layer_name}"
@@ -81,11 +70,7 @@ def _inspect_lora_layer(layer_name: str, module: Any) -> Adapter:
 
 
 def _explain_unsupported_lora(module: Any) -> str:
-    """Return a phrase for an error message that says why a peft LoRA layer is unsupported.
-
-    The result is "" for a supported layer: one with a single linear adapter B A, without a bias or
-    a variant such as DoRA.
-    """
+    """Return why a peft LoRA layer is unsupported, for an error message; "" if it is supported."""
     if len(module.lora_A) > 1:
         return "has several adapters"
     factors = [*module.lora_A.values(), *module.lora_B.values()]

@@ -1,6 +1,6 @@
 """Random numbers as a function of (seed, purpose, client, round), and the global generators.
 
-There is no global generator, so batches, cohorts and quantization noise are the same in every
+No stream has a global state, so batches, cohorts and quantization noise are the same in every
 runtime, for any grouping of clients, and after a resume. A `SecretKey` takes the place of the seed
 where nobody may repeat the numbers.
 """
@@ -44,12 +44,11 @@ def draw_secret_key() -> SecretKey:
     return SecretKey.from_bytes(os.urandom(_KEY_BYTES))
 
 
-def hash_secret_key(key: SecretKey, count: int, *stream: int) -> NDArray[np.uint64]:
+def _hash_secret_key(key: SecretKey, count: int, *stream: int) -> NDArray[np.uint64]:
     """Return the first `count` words of the stream that these numbers name."""
     text = f"{int(key):x} {' '.join(map(str, map(int, stream)))}"
-    return np.frombuffer(hashlib.shake_256(text.encode()).digest(8 * count), "<u8").astype(
-        np.uint64
-    )
+    digest = hashlib.shake_256(text.encode()).digest(8 * count)
+    return np.frombuffer(digest, "<u8").astype(np.uint64)
 
 
 class Purpose(IntEnum):
@@ -93,17 +92,12 @@ def create_generator(
     Philox is counter based. The four numbers are its key and the upper half of its counter, so no
     two generators share a stream, and creating one takes microseconds.
 
-    Args:
-        seed: Base seed, usually the run's.
-        purpose: What the random numbers are used for, such as mini-batches or client sampling.
-        client: Id of the client.
-        round_index: Index of the round.
-        skip: Number of 32-byte blocks to skip at the start of the stream. A block gives 8 uniform
-            numbers in float32, or 4 in float64.
+    `skip` is the number of 32-byte blocks to skip at the start of the stream. A block gives 8
+    uniform numbers in float32, or 4 in float64.
     """
     words = [int(seed) & UINT64_MASK, client, int(purpose), round_index]
     if isinstance(seed, SecretKey):
-        words = hash_secret_key(seed, 4, purpose, client, round_index).tolist()
+        words = _hash_secret_key(seed, 4, purpose, client, round_index).tolist()
     bits = np.random.Philox(
         key=np.array(words[:2], dtype=np.uint64),
         counter=np.array([skip, 0, *words[2:]], dtype=np.uint64),
@@ -139,7 +133,8 @@ def derive_client_rng_keys(
     10,000 random generators.
     """
     if isinstance(seed, SecretKey):
-        return hash_secret_key(seed, int(clients.max(initial=0)) + 1, purpose, round_index)[clients]
+        count = int(clients.max(initial=0)) + 1
+        return _hash_secret_key(seed, count, purpose, round_index)[clients]
     with np.errstate(over="ignore"):
         # Hash before the round is added, or client i of round t would equal i + 1 of round t - 1.
         state = _splitmix64(clients.astype(np.uint64))
@@ -162,7 +157,7 @@ def derive_step_seeds(
     """
     if isinstance(seed, SecretKey):
         # The last number keeps these streams apart from those of `create_generator`.
-        rows = [hash_secret_key(seed, num_steps, purpose, k, round_index, 0) for k in clients]
+        rows = [_hash_secret_key(seed, num_steps, purpose, k, round_index, 0) for k in clients]
         return np.array(rows, np.uint64).reshape(len(clients), num_steps).view(np.int64)
     with np.errstate(over="ignore"):
         client_keys = derive_client_rng_keys(seed, purpose, clients, round_index)[:, None]
@@ -263,13 +258,9 @@ def _serialize_rng_state(state: Any) -> bytes:
 def draw_probe_noise(like: Tensor, generator: torch.Generator, is_uniform: bool = False) -> Tensor:
     """Draw random values with which fedlocal's checks of a model perturb parameters or inputs.
 
-    For speed, the values repeat after `_PERIOD` elements, so they are unfit for training or
-    privacy.
-
-    Args:
-        like: Tensor whose shape, dtype and device the result has.
-        generator: Random generator on the CPU.
-        is_uniform: Whether the values are uniform in [-1, 1) instead of standard normal.
+    The values are standard normal, or uniform in [-1, 1), with the shape, dtype and device of
+    `like`. `generator` is on the CPU. For speed, the values repeat after `_PERIOD` elements, so
+    they are unfit for training or privacy.
     """
     block = torch.empty(min(like.numel(), _PERIOD), device="cpu")
     if is_uniform:

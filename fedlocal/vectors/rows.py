@@ -48,10 +48,8 @@ class StackBuilder:
 def assemble_rows(indexed_batches: Iterable[tuple[RowIndices, Tree]], num_rows: int) -> Tree:
     """Stack batches of rows, which may come in any order, into tensors of `num_rows` rows.
 
-    Args:
-        indexed_batches: Pairs of n positions in the result and the rows for these positions. The
-            rows are a tensor [n, ...] or a nested tuple of such tensors.
-        num_rows: Total number of rows. Together, the pairs must cover every position.
+    Each batch is a pair of n positions in the result and their rows, a tree of tensors [n, ...].
+    Together, the batches must cover every position.
 
     >>> assemble_rows([(np.array([1]), torch.tensor([5])), (np.array([0]), torch.tensor([7]))], 2)
     tensor([7, 5])
@@ -69,9 +67,7 @@ def accumulate_weighted_sum(
 ) -> RunningSums:
     """Accumulate the weighted sum of rows that come in batches, without stacking all rows.
 
-    Args:
-        indexed_batches: Pairs of n indices into `weights` and the corresponding rows [n, ...].
-        weights: One weight for each row of all batches.
+    Each batch is a pair of n indices into `weights` and the corresponding rows [n, ...].
     """
     sums = RunningSums([weights])
     for indices, rows in indexed_batches:
@@ -161,7 +157,6 @@ class LazyRows:
         make: Function from n identifiers to their rows: a tensor [n, ...] or a tuple of such
             tensors.
 
-    >>> import torch
     >>> squares = LazyRows(np.array([2, 3, 4]), lambda ids: torch.from_numpy(ids**2))
     >>> take(squares, slice(2)), take(squares, 2)
     (tensor([4, 9]), tensor(16))
@@ -225,7 +220,6 @@ class SharedRows:
         distinct: The distinct rows, each stored once, [G, ...].
         index: For each row of the full tensor, its position in `distinct`, [K].
 
-    >>> import torch
     >>> rows = SharedRows(torch.tensor([[1.0], [2.0]]), torch.tensor([0, 0, 1]))
     >>> len(rows), rows[1:]
     (3, tensor([[1.],
@@ -245,18 +239,12 @@ class SharedRows:
 
 
 def unwrap_shared_rows(tree: Tree) -> Tree:
-    """Replace each deduplicated tensor (`SharedRows`) in a nested tuple with its distinct rows.
-
-    All other leaves are returned unchanged.
-    """
+    """Replace each `SharedRows` in a tree with its distinct rows, and keep the other leaves."""
     return tree_map(lambda leaf: leaf.distinct if isinstance(leaf, SharedRows) else leaf, tree)
 
 
 def materialize_shared_rows(tree: Tree) -> Tree:
-    """Expand each deduplicated tensor (`SharedRows`) in a nested tuple to the full tensor.
-
-    All other leaves are returned unchanged.
-    """
+    """Expand each `SharedRows` in a tree to the full tensor, and keep the other leaves."""
     return tree_map(lambda leaf: leaf[:] if isinstance(leaf, SharedRows) else leaf, tree)
 
 

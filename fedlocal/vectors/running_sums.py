@@ -40,12 +40,10 @@ def split_row_indices(num_rows: int, row_length: int) -> list[NDArray[np.int64]]
     [[0], [1], [2]]
     """
     indices = np.arange(num_rows)
+    if not is_too_large_to_stack(num_rows, row_length):
+        return [indices]
     width = count_rows_per_block(row_length)
-    return (
-        np.split(indices, indices[width::width])
-        if is_too_large_to_stack(num_rows, row_length)
-        else [indices]
-    )
+    return np.split(indices, indices[width::width])
 
 
 def drop_proportional_weights(

@@ -14,20 +14,15 @@ from fedlocal.utils.files.writing import write_atomically
 def write_checksums(folder: Path, pending_files: Mapping[str, bytes]) -> None:
     """Write a SHA256SUMS file for the files in a run's folder, except hidden files and logs.
 
-    Args:
-        folder: The run's folder. Of its subfolders, only those with LoRA adapters or with the
-            clients' models are covered.
-        pending_files: Contents of files that the caller will write afterwards, by file name. Their
-            checksums are computed from these bytes.
+    Of its subfolders, only those with LoRA adapters or with the clients' models are covered.
+    `pending_files` has the contents of files that the caller will write afterwards, by name.
     """
     paths = [*folder.glob("[!.]*"), *folder.glob("adapter*/adapter_*")]
     paths += folder.glob(f"{CLIENT_MODELS}*/*")
     names = {path.relative_to(folder).as_posix() for path in paths if path.is_file()}
     names -= {*pending_files, CHECKSUMS, EVENTS, WARNINGS}
     digests = {name: hash_file(folder / name) for name in names}
-    digests |= {
-        name: hashlib.sha256(content).hexdigest() for name, content in pending_files.items()
-    }
+    digests |= {name: hashlib.sha256(data).hexdigest() for name, data in pending_files.items()}
     lines = [f"{digest}  {name}\n" for name, digest in sorted(digests.items())]
     write_atomically(folder / CHECKSUMS, "".join(lines))
 
@@ -62,10 +57,8 @@ def verify_checksum(path: Path, *other_digests: str) -> None:
     sums = path.with_name(CHECKSUMS)
     if not sums.exists():
         return
-    known = {
-        line[66:]: line[:64]
-        for line in sums.read_text(encoding="utf-8", errors="replace").splitlines()
-    }
+    lines = sums.read_text(encoding="utf-8", errors="replace").splitlines()
+    known = {line[66:]: line[:64] for line in lines}
     if not path.is_file() or known.get(path.name) not in (hash_file(path), *other_digests):
         raise FileRefused(
             f"{path} has changed since its run wrote it (see `sha256sum -c {CHECKSUMS}`); restore"

@@ -47,7 +47,15 @@ def lock_folder(folder: Path) -> Iterator[None]:
         os.write(file, owner.encode())
         yield
     finally:
-        _unlock_and_delete(file, path)
+        if sys.platform == "win32":
+            # An open file cannot be deleted, and so stays if the next owner has already opened it.
+            os.truncate(file, 0)
+            os.close(file)
+            with suppress(PermissionError):
+                delete_file(path)
+        else:
+            delete_file(path)
+            os.close(file)
 
 
 def has_lock_of_other_version(folder: Path) -> bool:
@@ -99,11 +107,7 @@ def is_folder_locked(folder: Path) -> bool:
 
 
 def _open_and_lock(path: Path) -> int | None:
-    """Open and exclusively lock a file; return its descriptor, or None if locks are unsupported.
-
-    Raises:
-        BlockingIOError: Another process holds the lock.
-    """
+    """Open and exclusively lock a file; return its descriptor, or None if locks are unsupported."""
     while True:
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
@@ -144,15 +148,3 @@ def _lock_file(file: int, is_shared: bool) -> None:
         import fcntl
 
         fcntl.flock(file, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
-
-
-def _unlock_and_delete(file: int, path: Path) -> None:
-    if sys.platform == "win32":
-        # An open file cannot be deleted, and so stays if the next owner has already opened it.
-        os.truncate(file, 0)
-        os.close(file)
-        with suppress(PermissionError):
-            delete_file(path)
-    else:
-        delete_file(path)
-        os.close(file)

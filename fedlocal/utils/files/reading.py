@@ -57,11 +57,11 @@ def require_regular_file(path: Path) -> Path:
         if path.exists():
             raise FileRefused(f"{path} is no regular file but a folder, a pipe or a device")
         raise FileNotFoundError(f"there is no file {path}")
-    reject_lfs_pointer(path)
+    _reject_lfs_pointer(path)
     return path
 
 
-def reject_lfs_pointer(path: Path) -> None:
+def _reject_lfs_pointer(path: Path) -> None:
     """Raise FileRefused if the file is a Git LFS pointer instead of the actual data.
 
     A repository that was cloned without Git LFS has such placeholders for its large files.
@@ -102,15 +102,7 @@ def is_macos_metadata(path: Path) -> bool:
 
 @contextmanager
 def wrap_memory_errors(path: Path, advice: str = "") -> Iterator[None]:
-    """Convert an out-of-memory error while loading a file to a one-line `FileRefused`.
-
-    Args:
-        path: The file.
-        advice: End of the error message, which suggests a way to use less memory.
-
-    Raises:
-        FileRefused: The memory did not suffice.
-    """
+    """Convert an out-of-memory error while loading a file to a `FileRefused` that adds `advice`."""
     try:
         yield
     except Exception as error:
@@ -130,15 +122,8 @@ def _describe_oversized_file(path: Path, advice: str = "") -> str:
 def wrap_parse_errors(path: Path, format_name: str, advice: str = "") -> Iterator[None]:
     """Convert any exception raised while parsing a file to a one-line `FileRefused`.
 
-    Libraries document few of the exceptions that damaged files cause in them.
-
-    Args:
-        path: The file.
-        format_name: The expected format, for the message.
-        advice: The likely fix, for the message. A Git LFS pointer at or in `path` replaces it.
-
-    Raises:
-        FileRefused: Any exception was raised.
+    Libraries document few of the exceptions that damaged files cause in them. The message ends with
+    `advice`, unless there is a Git LFS pointer at or in `path`.
 
     >>> with wrap_parse_errors(Path("a.json"), "JSON"):
     ...     json.loads("{")
@@ -150,7 +135,7 @@ def wrap_parse_errors(path: Path, format_name: str, advice: str = "") -> Iterato
     except FileRefused:
         raise
     except Exception as error:
-        reject_lfs_pointer(path)
+        _reject_lfs_pointer(path)
         advice = explain_lfs_pointer(path) or advice
         reason = " ".join(str(error).split())[:300] or type(error).__name__
         if isinstance(error, RecursionError):
@@ -166,19 +151,10 @@ def check_unpacked_size(
     always_allowed_bytes: int = SMALL_ARRAY_BYTES,
     max_ratio: int = MAX_EXPANSION_RATIO,
 ) -> None:
-    """Reject a file whose unpacked content is far larger than the file, as in a decompression bomb.
+    """Raise FileRefused if a file unpacks to far more than its size, as a decompression bomb does.
 
-    Args:
-        path: The file.
-        unpacked_bytes: Bytes that the unpacked content takes in memory.
-        advice: End of the error message, which tells the user how to load a legitimate file.
-        always_allowed_bytes: Unpacked size in bytes that is always allowed, however small the file
-            is.
-        max_ratio: Largest allowed ratio of unpacked size to file size, above
-            `always_allowed_bytes`.
-
-    Raises:
-        FileRefused: `unpacked_bytes` exceeds both limits.
+    `unpacked_bytes` may reach `always_allowed_bytes`, or `max_ratio` times the size of the file.
+    The message ends with `advice`, which tells the user how to load a legitimate file.
     """
     packed = path.stat().st_size
     if unpacked_bytes > max(always_allowed_bytes, max_ratio * packed):
@@ -223,13 +199,7 @@ def read_decompressed_bytes(path: Path) -> bytes:
 
 
 def read_text(path: Path) -> str:
-    """Read a whole text file, gzipped or not, as `decode_text` does without a setting.
-
-    Raises:
-        FileNotFoundError: `path` does not exist.
-        ValueError: The file is not a regular file, is too large, is a damaged gzip file, or has
-            another encoding.
-    """
+    """Read a file with `read_decompressed_bytes`, and decode it as `decode_text` does for UTF-8."""
     return decode_text(path, read_decompressed_bytes(path), "utf-8")[0]
 
 
@@ -263,15 +233,10 @@ def decode_text(path: Path, content: bytes, encoding: str | None) -> tuple[str, 
 
 
 def read_numeric_table(path: Path) -> list[list[float]]:
-    """Read the rows of numbers in a text file, as programs and spreadsheets write them.
+    """Read the rows of numbers in a text file, or raise FileRefused if it has other content.
 
     Tabs, semicolons, commas or spaces separate the numbers. With tabs or semicolons, a number may
     have a decimal comma. `#` begins a comment, and lines without numbers do not count.
-
-    Raises:
-        FileNotFoundError: `path` does not exist.
-        ValueError: The file cannot be read as text, a cell is not a number, or the rows differ in
-            length.
     """
     rows: list[list[float]] = []
     for number, line in enumerate(read_text(path).split("\n"), start=1):
@@ -299,36 +264,21 @@ def read_numeric_table(path: Path) -> list[list[float]]:
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """Read a TOML file.
-
-    Raises:
-        FileNotFoundError: `path` does not exist.
-        ValueError: The file cannot be read as text, or is not valid TOML.
-    """
+    """Read a TOML file. The errors are those of `read_text`, and FileRefused for invalid TOML."""
     text = read_text(path)
     with wrap_parse_errors(path, "TOML"):
         return tomllib.loads(text)
 
 
 def read_json(path: Path) -> Any:
-    """Read a JSON file.
-
-    Raises:
-        FileNotFoundError: `path` does not exist.
-        ValueError: The file cannot be read as text, or is not valid JSON.
-    """
+    """Read a JSON file. The errors are those of `read_text`, and FileRefused for invalid JSON."""
     text = read_text(path)
     with wrap_parse_errors(path, "JSON"):
         return json.loads(text)
 
 
 def read_npy(path: Path) -> NDArray[Any]:
-    """Read the array of numbers in a .npy file.
-
-    Raises:
-        FileNotFoundError: `path` does not exist.
-        ValueError: The file is not a valid .npy file, or its values are not real numbers.
-    """
+    """Read a .npy file of real numbers; raise FileRefused for any other content."""
     import numpy as np
 
     advice = "write it with numpy.save"
@@ -381,11 +331,7 @@ def _require_nonempty_rows(loaded_value: Any) -> NDArray[Any]:
 
 
 def check_npz(path: Path) -> None:
-    """Refuse a file that is not a .npz file, or that unpacks to far more than its size.
-
-    Raises:
-        FileRefused: The file is missing, is not a zip archive, or is a likely decompression bomb.
-    """
+    """Raise FileRefused if a .npz file is missing, is no zip archive, or is a likely zip bomb."""
     with (
         wrap_parse_errors(path, "a .npz", _SAVEZ_ADVICE),
         zipfile.ZipFile(require_regular_file(path)) as archive,

@@ -1,8 +1,7 @@
 """Write, replace and delete files safely: atomically, and with secrets kept from other users.
 
-Replace and delete files, which Windows refuses while another program has them open.
-
-Virus scanners, indexers and synchronized folders open new files for moments.
+Windows refuses to replace or delete a file while another program has it open. Virus scanners,
+indexers and synchronized folders open new files for moments, so these operations are retried.
 """
 
 import errno
@@ -66,7 +65,13 @@ def write_atomically(
         elif isinstance(content, str):
             draft.write_text(content, encoding="utf-8", newline="")
         else:
-            _write_detecting_full_disk(content, draft)
+            try:
+                content(draft)
+            except Exception as error:
+                # Some libraries have errors of their own for a full disk.
+                if shutil.disk_usage(draft.parent).free > DISK_FULL_BYTES:
+                    raise
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(draft)) from error
             reset_file_permissions(Path(folder))
         if mode is not None:
             draft.chmod(mode)
@@ -101,20 +106,6 @@ def reset_file_permissions(folder: Path) -> None:
         # File systems without permissions show one mode for all files, and may refuse chmod.
         if path.is_file() and not path.is_symlink() and path.stat().st_mode != mode:
             path.chmod(S_IMODE(mode))
-
-
-def _write_detecting_full_disk(writer: Callable[[Path], Any], path: Path) -> None:
-    """Call a function that writes `path`, and report its failure on a full disk as ENOSPC.
-
-    Raises:
-        OSError: The disk is full, for which some libraries have errors of their own.
-    """
-    try:
-        writer(path)
-    except Exception as error:
-        if shutil.disk_usage(path.parent).free > DISK_FULL_BYTES:
-            raise
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path)) from error
 
 
 def replace_file(source: Path, target: Path) -> None:

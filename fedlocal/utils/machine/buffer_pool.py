@@ -75,10 +75,11 @@ class BufferPool:
         try:
             buffer = self._free[nbytes].pop()
         except IndexError:
-            buffer = self._map_new_buffer(nbytes)
+            self._mapped_bytes += nbytes
+            buffer = _create_anonymous_mmap(nbytes)
         # The storage of the tensor, and of every view of it, keeps this array alive.
         array = np.frombuffer(buffer, np.uint8)
-        weakref.finalize(array, _recycle_if_pool_alive, weakref.ref(self), buffer).atexit = False
+        weakref.finalize(array, BufferPool._recycle, weakref.ref(self), buffer).atexit = False
         tensor = torch.from_numpy(array).view(dtype).view(shape)
         self._used[tensor.data_ptr(), nbytes] = array
         return tensor
@@ -101,16 +102,15 @@ class BufferPool:
             self._settling = SETTLING_MEASUREMENTS
             self._limit = 0
 
-    def recycle_buffer(self, buffer: mmap.mmap) -> None:
-        """Keep an unused buffer for reuse, or release it to the system."""
-        if len(free := self._free[len(buffer)]) < MAX_SPARE_BUFFERS:
+    @staticmethod
+    def _recycle(reference: weakref.ref[BufferPool], buffer: mmap.mmap) -> None:
+        """Keep a freed buffer for reuse, unless its pool has enough of them or no longer exists."""
+        if (pool := reference()) is None:
+            return
+        if len(free := pool._free[len(buffer)]) < MAX_SPARE_BUFFERS:
             free.append(buffer)
         else:
-            self._mapped_bytes -= len(buffer)
-
-    def _map_new_buffer(self, nbytes: int) -> mmap.mmap:
-        self._mapped_bytes += nbytes
-        return _create_anonymous_mmap(nbytes)
+            pool._mapped_bytes -= len(buffer)
 
 
 def allocate_tensor(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
@@ -134,9 +134,3 @@ def remap_if_all_zero(tensor: Tensor) -> Tensor:
 def _create_anonymous_mmap(nbytes: int) -> mmap.mmap:
     """Map anonymous zero-filled memory, which a forked process does not share."""
     return mmap.mmap(-1, nbytes, access=mmap.ACCESS_COPY)
-
-
-def _recycle_if_pool_alive(pool: weakref.ref[BufferPool], buffer: mmap.mmap) -> None:
-    """Return a freed buffer to its pool, unless the pool has been garbage collected."""
-    if (alive := pool()) is not None:
-        alive.recycle_buffer(buffer)

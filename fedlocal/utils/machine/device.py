@@ -76,20 +76,16 @@ def _resolve_auto_device() -> str:
             log_warning_once(
                 log, f"device=auto uses the CPU although this machine has a GPU: {reason}"
             )
-    return "mps" if _can_use_mps() else "cpu"
-
-
-def _can_use_mps() -> bool:
-    """Return whether MPS holds a tensor; a virtual Mac may list it without memory."""
     if not torch.backends.mps.is_available():
-        return False
+        return "cpu"
+    # A virtual Mac may list MPS without memory.
     try:
         torch.zeros(1, device="mps").item()
     except RuntimeError as error:
         reason = str(error).partition("\n")[0]
         log_warning_once(log, f"device=auto uses the CPU, because MPS holds no tensor: {reason}")
-        return False
-    return True
+        return "cpu"
+    return "mps"
 
 
 def _explain_cuda_unavailable() -> str:
@@ -118,6 +114,40 @@ def _select_assigned_gpu(device: torch.device) -> torch.device:
         return torch.device(device.type, int(rank or 0) % count_gpus(device))
     os.environ[MEMORY_SHARE_VARIABLE] = str(assigned.memory)
     return torch.device(device.type, assigned.gpu)
+
+
+def _explain_device_error(device: str, error: Exception) -> str:
+    """Return the user-facing message, with a remedy, for a device name on which torch failed."""
+    kind, _, index = device.partition(":")
+    if kind == "cuda":
+        count = torch.cuda.device_count()
+        is_counted = (index or "0") in map(str, range(count))
+        if is_counted or _OLD_DRIVER.search(str(error)):
+            reason = _explain_cuda_error(error)
+            return f"torch cannot use {device!r}: {reason}; device=cpu runs without the GPU"
+        has = f"CUDA devices 0 to {count - 1}" if count else "no CUDA device"
+        built = "" if torch.version.cuda else "; this torch is built without CUDA"
+        return f"torch finds {has} on this machine, got {device!r}{built}; use device=cpu or auto"
+    if kind == "mps":
+        return f"torch finds no MPS device on this machine, got {device!r}; use device=cpu or auto"
+    return f"device must be auto, or cpu, cuda, cuda:1 or mps if the machine has it, got {device!r}"
+
+
+def _explain_cuda_error(error: Exception) -> str:
+    """Return why torch cannot use a GPU, with the remedy if it is known."""
+    built = f"this torch is built for CUDA {torch.version.cuda}"
+    if old := _OLD_DRIVER.search(str(error)):
+        supported = f"supports only CUDA {old[1]}.{int(old[2]) // 10}" if old[1] else "is too old"
+        return (
+            f"the NVIDIA driver {supported}, and {built}; update the driver, or"
+            f" {_INSTALL_ADVICE}=auto"
+        )
+    if _NO_KERNELS in str(error):
+        return (
+            f"{built} and has no kernels for this GPU; {_INSTALL_ADVICE}=cu126 for an older GPU"
+            " such as a V100, or with --torch-backend=auto for a newer one"
+        )
+    return str(error).partition("\n")[0].removesuffix(".")
 
 
 def count_gpus(device: torch.device) -> int:
@@ -180,52 +210,14 @@ def read_synchronized_time(device: torch.device) -> float:
     return perf_counter()
 
 
-def _explain_cuda_error(error: Exception) -> str:
-    """Return why torch cannot use a GPU, with the remedy if it is known."""
-    built = f"this torch is built for CUDA {torch.version.cuda}"
-    if old := _OLD_DRIVER.search(str(error)):
-        supported = f"supports only CUDA {old[1]}.{int(old[2]) // 10}" if old[1] else "is too old"
-        return (
-            f"the NVIDIA driver {supported}, and {built}; update the driver, or"
-            f" {_INSTALL_ADVICE}=auto"
-        )
-    if _NO_KERNELS in str(error):
-        return (
-            f"{built} and has no kernels for this GPU; {_INSTALL_ADVICE}=cu126 for an older GPU"
-            " such as a V100, or with --torch-backend=auto for a newer one"
-        )
-    return str(error).partition("\n")[0].removesuffix(".")
-
-
-def _explain_device_error(device: str, error: Exception) -> str:
-    """Return the user-facing message, with a remedy, for a device name on which torch failed."""
-    kind, _, index = device.partition(":")
-    if kind == "cuda":
-        count = torch.cuda.device_count()
-        is_counted = (index or "0") in map(str, range(count))
-        if is_counted or _OLD_DRIVER.search(str(error)):
-            reason = _explain_cuda_error(error)
-            return f"torch cannot use {device!r}: {reason}; device=cpu runs without the GPU"
-        has = f"CUDA devices 0 to {count - 1}" if count else "no CUDA device"
-        built = "" if torch.version.cuda else "; this torch is built without CUDA"
-        return f"torch finds {has} on this machine, got {device!r}{built}; use device=cpu or auto"
-    if kind == "mps":
-        return f"torch finds no MPS device on this machine, got {device!r}; use device=cpu or auto"
-    return f"device must be auto, or cpu, cuda, cuda:1 or mps if the machine has it, got {device!r}"
-
-
 @contextmanager
 def use_cudnn_determinism(deterministic: bool | None) -> Iterator[None]:
     """Set cuDNN's process-wide `deterministic` and `benchmark` flags inside the context.
 
     A CUDA graph keeps the kernels of its capture, so a run has one mode from beginning to end.
 
-    Args:
-        deterministic: True allows only kernels that give the same bits at every call. False lets
-            cuDNN time its kernels and take the fastest. None changes nothing.
-
-    Raises:
-        ValueError: `deterministic` is not True, False or None.
+    True allows only kernels that give the same bits at every call. False lets cuDNN time its
+    kernels and take the fastest. None changes nothing.
     """
     if deterministic is None:
         yield
@@ -313,17 +305,18 @@ def measure_free_gpu_fractions() -> list[float]:
     cannot fork jobs: call it in a process of its own.
     """
     count = count_visible_gpus()
-    return [*map(_measure_free_fraction, range(count))] if count > 1 else [1.0] * count
-
-
-def _measure_free_fraction(gpu: int) -> float:
-    """Return the free fraction of a GPU's memory, rounded to tenths; 0 if the query fails."""
-    try:
-        free, total = torch.get_device_module(_find_accelerator()).mem_get_info(gpu)
-    except RuntimeError:
-        # The GPU is full, or another program has it in exclusive mode.
-        return 0.0
-    return round(free / total, 1)
+    if count <= 1:
+        return [1.0] * count
+    fractions = list[float]()
+    for gpu in range(count):
+        try:
+            free, total = torch.get_device_module(_find_accelerator()).mem_get_info(gpu)
+        except RuntimeError:
+            # The GPU is full, or another program has it in exclusive mode.
+            fractions.append(0.0)
+        else:
+            fractions.append(round(free / total, 1))
+    return fractions
 
 
 def _find_accelerator() -> torch.device | None:
@@ -369,16 +362,11 @@ def guard_parameter_memory() -> Iterator[None]:
     except RuntimeError as error:
         # Under a `ulimit`, the allocation fails before its parameter is registered.
         if is_out_of_memory(error) and total > _MIN_CHECKED_BYTES:
+            size = decimal(sum(each.nbytes for each in alive.values()))
             raise MemoryError(
-                f"{_describe_model_size(sum(each.nbytes for each in alive.values()))}, and its next"
-                " tensor does not fit"
+                f"the model's parameters take at least {size}, and its next tensor does not fit"
             ) from error
         raise
-
-
-def _describe_model_size(nbytes: int) -> str:
-    """Return the clause that states the size of a model's parameters in an out-of-memory error."""
-    return f"the model's parameters take at least {decimal(nbytes)}"
 
 
 def _check_copies_fit(nbytes: int, copies: int, available: int) -> None:
@@ -386,5 +374,6 @@ def _check_copies_fit(nbytes: int, copies: int, available: int) -> None:
     if copies * nbytes > available:
         more = f", a run needs memory for {copies} copies of them" if copies > 1 else ""
         raise MemoryError(
-            f"{_describe_model_size(nbytes)}{more}, and {decimal(available)} are available"
+            f"the model's parameters take at least {decimal(nbytes)}{more}, and"
+            f" {decimal(available)} are available"
         )

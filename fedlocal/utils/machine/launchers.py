@@ -89,7 +89,7 @@ def read_slurm_task_info() -> SlurmTaskInfo | None:
         rank=int(env["SLURM_PROCID"]),
         size=int(env.get("SLURM_STEP_NUM_TASKS", env.get("SLURM_NTASKS", "1"))),
         local_rank=int(env.get("SLURM_LOCALID", "0")),
-        host=find_first_host(nodes) if re.search(r"[,\[]", nodes) else LOOPBACK,
+        host=_find_first_host(nodes) if re.search(r"[,\[]", nodes) else LOOPBACK,
     )
 
 
@@ -112,10 +112,10 @@ def export_torchrun_variables() -> None:
     os.environ.setdefault(MASTER_PORT_VARIABLE, str(PORTS[crc32(tasks.name.encode()) % len(PORTS)]))
 
 
-def find_first_host(slurm_node_list: str) -> str:
+def _find_first_host(slurm_node_list: str) -> str:
     """Return the first host of a list in Slurm's notation.
 
-    >>> [*map(find_first_host, ["gpu[07-09,12],cpu3", "a,b", "r[1-2]n[3,5]"])]
+    >>> [*map(_find_first_host, ["gpu[07-09,12],cpu3", "a,b", "r[1-2]n[3,5]"])]
     ['gpu07', 'a', 'r1n3']
     """
     return re.sub(r"\[(\w+)[^\]]*\]", r"\1", slurm_node_list).partition(",")[0]

@@ -35,8 +35,8 @@ _CGROUP_FILES = {
 }
 
 # glibc reads this variable when a process starts; versions before 2.35 ignore the setting.
-_VARIABLE = "GLIBC_TUNABLES"
-_SETTING = "glibc.malloc.hugetlb"
+_TUNABLES = "GLIBC_TUNABLES"
+_HUGETLB = "glibc.malloc.hugetlb"
 
 
 @cache  # glibc keeps the threshold, and later blocks of this size are filled with zeros
@@ -168,10 +168,8 @@ def _read_cgroup_headroom() -> Iterator[int]:
                 if limit_text != "max":
                     stat_text = (group / "memory.stat").read_text(encoding="utf-8")
                     stat = dict(map(str.split, stat_text.splitlines()))
-                    unused_bytes = int(limit_text) - int(
-                        (group / usage_file).read_text(encoding="utf-8")
-                    )
-                    yield unused_bytes + int(stat.get(cache_key, 0))
+                    usage_text = (group / usage_file).read_text(encoding="utf-8")
+                    yield int(limit_text) - int(usage_text) + int(stat.get(cache_key, 0))
 
 
 def build_huge_pages_env() -> dict[str, str]:
@@ -180,10 +178,10 @@ def build_huge_pages_env() -> dict[str, str]:
     The entry extends the current `GLIBC_TUNABLES`. If the user has already set
     `glibc.malloc.hugetlb` there, the value stays unchanged.
     """
-    tunables = os.environ.get(_VARIABLE, "")
-    return {_VARIABLE: tunables if _SETTING in tunables else f"{tunables}:{_SETTING}=1".lstrip(":")}
+    tunables = os.environ.get(_TUNABLES, "")
+    return {_TUNABLES: tunables if _HUGETLB in tunables else f"{tunables}:{_HUGETLB}=1".lstrip(":")}
 
 
 def are_huge_pages_requested() -> bool:
     """Return whether `GLIBC_TUNABLES` asks this process's malloc to use transparent huge pages."""
-    return f"{_SETTING}=1" in os.environ.get(_VARIABLE, "")
+    return f"{_HUGETLB}=1" in os.environ.get(_TUNABLES, "")

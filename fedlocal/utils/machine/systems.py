@@ -1,4 +1,4 @@
-"""Differences between operating systems."""
+"""Differences between operating systems: in paths, shell commands and the user's cache."""
 
 import os
 import re

@@ -33,10 +33,8 @@ def iterate_in_parallel[T](tasks: Sequence[Callable[[], T]]) -> Generator[T]:
     depend on the number of threads. To bound memory, only `TASKS_AHEAD_PER_THREAD` tasks per thread
     are started before their results are read.
 
-    Args:
-        tasks: Functions without arguments, the slowest first. They may call torch's operations, but
-            not user code, which may keep state. Long tasks should call `raise_if_canceled`
-            regularly.
+    Give the slowest tasks first. They may call torch's operations, but not user code, which may
+    keep state. Long tasks should call `raise_if_canceled` regularly.
     """
     cores = torch.get_num_threads()
     threads = min(cores, len(tasks))
@@ -52,9 +50,7 @@ def iterate_in_parallel[T](tasks: Sequence[Callable[[], T]]) -> Generator[T]:
     pool = ThreadPoolExecutor(threads, initializer=initialize_thread)
     try:
         waiting = iter(tasks)
-        futures = deque(
-            pool.submit(task) for task in islice(waiting, TASKS_AHEAD_PER_THREAD * threads)
-        )
+        futures = deque(map(pool.submit, islice(waiting, TASKS_AHEAD_PER_THREAD * threads)))
         while futures:
             yield futures.popleft().result()
             futures.extend(pool.submit(task) for task in islice(waiting, 1))
@@ -81,17 +77,11 @@ def run_in_threads[Job](
 ) -> None:
     """Call `work(job)` for every job under `torch.no_grad`, in parallel if that is worthwhile.
 
-    The function returns when all calls have finished.
-
-    Args:
-        work: A thread-safe function whose calls may happen in any order.
-        jobs: One argument for each call. The calls should take about equally long.
-        total_elements: Total number of array elements that the calls process. Below
-            `MIN_THREADED_SCALARS`, all calls run in the calling thread.
+    `work` must be thread-safe, and the calls should take about equally long. If they process fewer
+    than `MIN_THREADED_SCALARS` array elements in total, all of them run in the calling thread.
     """
-    threads = (
-        min(torch.get_num_threads(), len(jobs)) if total_elements >= MIN_THREADED_SCALARS else 1
-    )
+    is_large = total_elements >= MIN_THREADED_SCALARS
+    threads = min(torch.get_num_threads(), len(jobs)) if is_large else 1
 
     def run_share(first: int) -> None:
         # Gradient recording is a setting of each thread.
