@@ -23,16 +23,14 @@ def load_checkpoint_file(path: Path, mmap: bool) -> dict[str, Any]:
     """
     if not (names := torch.serialization.get_unsafe_globals_in_checkpoint(path)):
         return torch.load(path, map_location="cpu", mmap=mmap, weights_only=True)
-    allowed = [
-        (
-            _resolve_numpy_global(name)
-            if name.startswith(NUMPY_PREFIX)
-            else _make_stand_in_class(name),
-            name,
-        )
-        for name in names
-    ]
-    with torch.serialization.safe_globals([*allowed, *map(type, _list_allowed_dtypes())]):
+    # Each dtype has its own class, which must be on the allowlist of `torch.load`.
+    allowed: list[Any] = [type(np.dtype(kind)) for kind in ("?", "i8", "i4", "f8", "f4", "U1")]
+    for name in names:
+        if name.startswith(NUMPY_PREFIX):
+            allowed.append((_resolve_numpy_global(name), name))
+        else:
+            allowed.append((type(name.rpartition(".")[2], (_StandIn,), {"path": name}), name))
+    with torch.serialization.safe_globals(allowed):
         saved = torch.load(path, map_location="cpu", weights_only=True)
     _, progress = saved
     identity = ["fedlocal:Identity", ["", "", torch.get_num_threads()]]
@@ -48,11 +46,6 @@ class _StandIn(tuple[Any, ...]):
         return super().__new__(cls, values)
 
 
-def _make_stand_in_class(class_path: str) -> type[_StandIn]:
-    """Create the `_StandIn` subclass to unpickle in place of the class with this dotted name."""
-    return type(class_path.rpartition(".")[2], (_StandIn,), {"path": class_path})
-
-
 def _resolve_numpy_global(name: str) -> Any:
     """Return the NumPy constructor that a pickle names; raise ValueError if it is not allowed."""
     constructor: Any = {"numpy.ndarray": np.ndarray, "numpy.dtype": np.dtype}.get(name)
@@ -65,14 +58,6 @@ def _resolve_numpy_global(name: str) -> Any:
     return constructor
 
 
-def _list_allowed_dtypes() -> list[np.dtype[Any]]:
-    """Return the NumPy dtypes that arrays in a legacy pickled checkpoint may have.
-
-    Each dtype has its own class, which must be on the allowlist of `torch.load`.
-    """
-    return [np.dtype(kind) for kind in ("?", "i8", "i4", "f8", "f4", "U1")]
-
-
 def _to_checkpoint_encoding(value: Any) -> Any:
     """Convert an unpickled value recursively to the encoding of current checkpoints.
 
@@ -81,10 +66,8 @@ def _to_checkpoint_encoding(value: Any) -> Any:
     """
     if isinstance(value, _StandIn):
         if value.path == CLIENT_TABLE_CLASS:
-            return [
-                "clients",
-                [_to_checkpoint_encoding(vars(value)[key]) for key in CLIENT_TABLE_FIELDS],
-            ]
+            fields = [_to_checkpoint_encoding(vars(value)[key]) for key in CLIENT_TABLE_FIELDS]
+            return ["clients", fields]
         module, _, name = value.path.rpartition(".")
         return [f"{module}:{name}", [_to_checkpoint_encoding(each) for each in value]]
     if isinstance(value, tuple | list):

@@ -1,10 +1,11 @@
 """Migrate a checkpoint, and find the global model in one that does not name its weights.
 
-Find the global model in a checkpoint from before format 8, which does not name its weights.
-
-The functions take the content of an upgraded checkpoint. They build none of its classes.
+Each container in a checkpoint is a list of its kind and its content. Formats before 8 do not name
+the weights; the functions that find them read an upgraded checkpoint, and build none of its
+classes.
 """
 
+import json
 from collections.abc import Callable, Mapping, Sequence
 from itertools import combinations
 from pathlib import Path
@@ -81,6 +82,38 @@ def _migrate_checkpoint(stored: dict[str, Any]) -> dict[str, Any]:
     return stored | {"checkpoint": checkpoint, "superseded_rules": sorted(rules)}
 
 
+def _move_history(checkpoint: dict[str, Any]) -> dict[str, Any]:
+    """Give format 1, which shares its missing number with format 2, a history and records."""
+    import torch
+
+    if "history" in checkpoint:
+        return checkpoint
+    _, (identity, (kind, (state, (_, rows), (_, records), *rest))) = checkpoint["checkpoint"]
+    fields = [values for _, values in records]
+    columns = {
+        "round_index": torch.tensor([one[0] for one in fields]),
+        "members": torch.tensor([len(one[1][1]) for one in fields]),
+        "overlapped": torch.tensor([one[5] for one in fields]),
+        "lasts": torch.tensor([one[6][1] for one in fields], dtype=torch.float64),
+    }
+    for place, key in enumerate(("clients", "steps", "uplink_bytes", "downlink_bytes"), start=1):
+        columns[key] = torch.cat([one[place][1] for one in fields])
+        columns[f"new_{key}"] = torch.ones(len(fields), dtype=torch.bool)
+    progress = [kind, [state, ["list", []], ["list", []], *rest]]
+    return checkpoint | {
+        "checkpoint": ["tuple", [identity, progress]],
+        "history": json.dumps([row for _, row in rows]),
+        "records": columns,
+    }
+
+
+def _form_journal_entry(checkpoint: dict[str, Any]) -> dict[str, Any]:
+    """Up to format 7, the state's file held all rounds itself."""
+    records = {key: column.tolist() for key, column in checkpoint["records"].items()}
+    entry = {"history": json.loads(checkpoint["history"]), "records": records}
+    return checkpoint | {"entries": [entry]}
+
+
 def migrate_data_digest(
     stored: str,
     version: str,
@@ -103,9 +136,6 @@ def migrate_data_digest(
     if is_lazy_method:
         return ""
     return present if release < (0, 5) and stored == digest_all_windows() else stored
-
-
-STEPS = (("checkpoint", 8, _migrate_checkpoint),)
 
 
 def get_state(checkpoint: Content) -> list[Any]:
@@ -262,3 +292,12 @@ def infer_model_sizes(
     # The number of parameters is linear in the unknown.
     first, second = (count_surplus(complete(unknown)) for unknown in (2, 3))
     return complete(2 if first == second else max(1, 2 - first // (second - first)))
+
+
+STEPS = (
+    ("checkpoint", 8, _migrate_checkpoint),
+    ("checkpoint", 8, _move_history),
+    ("checkpoint", 8, _form_journal_entry),
+    # `compute_flat_weights` and `read_method_weights` find them when they are asked for.
+    ("checkpoint", 8, lambda checkpoint: checkpoint | {"weights": None}),
+)

@@ -35,12 +35,8 @@ def read_earlier_node_states(
 ) -> dict[tuple[str, int, int], bytes]:
     """Return the states that a node stored in one .npz file up to format 7, by today's keys.
 
-    Args:
-        folder: The node's state folder.
-        run: The run's token.
-        node: The `Node` or `MethodNode` of the run.
-        load_records: Reads such a file; its records are empty if there is none.
-        list_leaves: Lists the tensors of a nested state.
+    `node` is the `Node` or `MethodNode` of the run whose token is `run`. `load_records` reads such
+    a file in its state folder; the records are empty if there is none.
     """
     records = load_records(folder / f"{run}.npz")
     if "method states" in records:
@@ -58,13 +54,9 @@ def read_earlier_node_states(
         arrays = _drop_reset_states(arrays, node, count)
     num_leaves = count(node.initial_client_state)
     # All older states precede the newer ones, and an initial state has the round -1.
+    client_indices = rounds["older"] + rounds["newer"]
     tables = (
-        (
-            "client",
-            2 * node.clients.tolist(),
-            rounds["older"] + rounds["newer"],
-            arrays[:num_leaves],
-        ),
+        ("client", 2 * node.clients.tolist(), client_indices, arrays[:num_leaves]),
         ("model", node.model_indices.tolist(), rounds["anchor"], arrays[num_leaves:]),
     )
     return {

@@ -1,11 +1,5 @@
-"""Migrate the results of a run, and recognize what earlier releases logged and reported.
+"""Migrate the results of a run, and recognize what earlier releases logged and reported."""
 
-Read the rounds that releases up to 0.7 have logged to W&B, whose logs have no format number.
-
-Those releases logged `round`, but not the key of the last round that fedlocal has logged.
-"""
-
-import json
 import re
 from collections.abc import Collection, Mapping, Sized
 from functools import cache
@@ -108,38 +102,6 @@ def _add_seed_caveat_to_summary(summary: Content) -> Content:
     return summary | {"privacy": _add_seed_caveat(summary["privacy"])}
 
 
-def _move_history(checkpoint: Content) -> Content:
-    """Give format 1, which shares its missing number with format 2, a history and records."""
-    import torch
-
-    if "history" in checkpoint:
-        return checkpoint
-    _, (identity, (kind, (state, (_, rows), (_, records), *rest))) = checkpoint["checkpoint"]
-    fields = [values for _, values in records]
-    columns = {
-        "round_index": torch.tensor([one[0] for one in fields]),
-        "members": torch.tensor([len(one[1][1]) for one in fields]),
-        "overlapped": torch.tensor([one[5] for one in fields]),
-        "lasts": torch.tensor([one[6][1] for one in fields], dtype=torch.float64),
-    }
-    for place, key in enumerate(("clients", "steps", "uplink_bytes", "downlink_bytes"), start=1):
-        columns[key] = torch.cat([one[place][1] for one in fields])
-        columns[f"new_{key}"] = torch.ones(len(fields), dtype=torch.bool)
-    progress = [kind, [state, ["list", []], ["list", []], *rest]]
-    return checkpoint | {
-        "checkpoint": ["tuple", [identity, progress]],
-        "history": json.dumps([row for _, row in rows]),
-        "records": columns,
-    }
-
-
-def _form_journal_entry(checkpoint: Content) -> Content:
-    """Up to format 7, the state's file held all rounds itself."""
-    records = {key: column.tolist() for key, column in checkpoint["records"].items()}
-    entry = {"history": json.loads(checkpoint["history"]), "records": records}
-    return checkpoint | {"entries": [entry]}
-
-
 def add_later_settings(summary: Content) -> Content:
     """Return a summary's configuration with the keys that its options have gained since.
 
@@ -209,9 +171,8 @@ def _convert(row: Content, score: str, factor: float) -> Content:
             statistic = match[5] or ""
             counterpart = f"{column.removesuffix(statistic)}{_FILE_UNITS}{statistic}"
             if row.get(counterpart) is None:
-                filled[counterpart] = (
-                    value if value is None or statistic == "_n" else value * factor
-                )
+                is_scaled = value is not None and statistic != "_n"
+                filled[counterpart] = value * factor if is_scaled else value
     return filled
 
 
@@ -337,26 +298,11 @@ def _read_ledger_entries(folder: Path, keys: list[str]) -> Mapping[str, Any]:
         return {}
 
 
-STEPS = (
-    # metrics.csv has no number, and the step changes no row of a later format.
-    (
-        "metrics",
-        3,
-        lambda metrics: metrics | {"rows": [*map(_mask_diverged_metrics, metrics["rows"])]},
-    ),
-    ("ledger", 8, lambda ledger: ledger | {"gradients": 1}),
-    ("summary", 6, _mark_incomparable_recipe),
-    ("summary", 8, _add_seed_caveat_to_summary),
-    ("guarantee", 8, _add_seed_caveat),
-    ("checkpoint", 8, _move_history),
-    ("checkpoint", 8, _form_journal_entry),
-    # `weights.py` finds them when they are asked for.
-    ("checkpoint", 8, lambda checkpoint: checkpoint | {"weights": None}),
-)
-
-
 def migrate_wandb_row(row: Mapping[str, Any], key: str) -> dict[str, Any]:
-    """Return a row of an offline log with the last logged round under `key`; 0 if it has none."""
+    """Return a row of an offline log with the last logged round under `key`; 0 if it has none.
+
+    W&B's logs have no format number. Releases up to 0.7 logged `round`, but not `key`.
+    """
     return {key: row.get("round", 0), **row}
 
 
@@ -395,3 +341,13 @@ def list_unrecorded_report_files(folder: Path, names: Collection[str]) -> list[s
 def _read_first_line(path: Path) -> bytes:
     with path.open("rb") as file:
         return file.readline()
+
+
+STEPS = (
+    # metrics.csv has no number, and the step changes no row of a later format.
+    ("metrics", 3, lambda table: table | {"rows": [*map(_mask_diverged_metrics, table["rows"])]}),
+    ("ledger", 8, lambda ledger: ledger | {"gradients": 1}),
+    ("summary", 6, _mark_incomparable_recipe),
+    ("summary", 8, _add_seed_caveat_to_summary),
+    ("guarantee", 8, _add_seed_caveat),
+)

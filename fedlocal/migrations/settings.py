@@ -1,9 +1,4 @@
-"""Migrate stored settings: configurations, overrides, a sweep's copy of conf/, and records.
-
-Rename a user's variable to `own_NAME` if fedlocal has a key or a group NAME.
-
-Up to 0.10, `+NAME=...` could define such a variable, and a sweep stored `${_own_.NAME}` for it.
-"""
+"""Migrate stored settings: configurations, overrides, a sweep's copy of conf/, and records."""
 
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -107,8 +102,12 @@ _ADDED_WITH_PLUS = re.compile(r"^\+(?=(deterministic|stop_at_steps|batch_order)=
 _LONG_NUMBER = re.compile(r"[^=]+=(-?\d+\.\d{14,}(?:e-\d+)?)")
 
 
-def rename_variables(stored: Content) -> Content:
-    """Return the `overrides` of a run or a sweep, and any `config`, with the variables renamed."""
+def _rename_variables(stored: Content) -> Content:
+    """Return the `overrides` of a run or a sweep, and any `config`, with the variables renamed.
+
+    A user's variable NAME becomes `own_NAME` if fedlocal has a key or a group NAME. Up to 0.10,
+    `+NAME=...` could define such a variable, and a sweep stored `${_own_.NAME}` for it.
+    """
     overrides, config = stored.get("overrides", []), stored.get("config", {})
     for addition in filter(None, map(_ADDITION.fullmatch, overrides)):
         if _is_variable(addition, "\n".join(overrides), config):
@@ -218,7 +217,10 @@ def _migrate_config(stored: Content, release: Release) -> tuple[Content, list[st
         is_inherited = f"{group}._target_" in typed and f"+{key}" not in typed
         if isinstance(owner, dict) and (name[0] == "_" or is_inherited or _is_built_in(owner)):
             owner.pop(name, None)
-    if _is_default_timeout(config.get("runtime", {})) and _TIMEOUT not in typed:
+    # Up to 0.10, Flower's engine had the time limit of a deployment by default.
+    runtime = config.get("runtime", {})
+    has_default_limit = "patience_seconds" in runtime and runtime.get("timeout_seconds") == 600
+    if has_default_limit and _TIMEOUT not in typed:
         config["runtime"]["timeout_seconds"] = None
     for key, value in _ADDED_KEYS.items():
         config.setdefault(key, deepcopy(value))
@@ -228,11 +230,6 @@ def _migrate_config(stored: Content, release: Release) -> tuple[Content, list[st
     if release < (0, 11) and may_need_more_gradients(flatten(config)):
         config["clock"]["gradients_per_step"] = 1
     return config, rules
-
-
-def _is_default_timeout(runtime: Content) -> bool:
-    """Up to 0.10, Flower's engine had the time limit of a deployment by default."""
-    return "patience_seconds" in runtime and runtime.get("timeout_seconds") == 600
 
 
 def _is_built_in(group: Content) -> bool:
@@ -381,7 +378,7 @@ STEPS = (
     ("origin", 3, lambda origin: {"sha256": None} | origin),
     ("origin", 7, _round_range_values),
     ("summary", 7, _round_range_values),
-    *((kind, 8, rename_variables) for kind in ("origin", "summary", "command")),
+    *((kind, 8, _rename_variables) for kind in ("origin", "summary", "command")),
     ("origin", 8, _migrate_origin),
     ("summary", 8, _migrate_summary),
     ("record", 8, _migrate_record),
