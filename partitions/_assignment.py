@@ -1,14 +1,12 @@
 """Assign examples to clients: group and count them, divide counts, and fill small clients.
 
-Conversion of shares to whole numbers of examples with an exact total.
+Shares become whole numbers of examples with an exact total, since rounding each share by itself
+would lose or invent examples.
 
-Rounding each share by itself would lose or invent examples.
-
-Repair of partitions with clients below a minimum size.
-
-Redrawing until every client is large enough changes the distribution of the split and may never
-end. Moving a few examples always succeeds, and changes nothing where no client is too small. At a
-small alpha most clients are too small, so a mixture of classes in them would undo the skew.
+Clients below a minimum size are filled, because redrawing until every client is large enough
+changes the distribution of the split and may never end. Moving a few examples always succeeds, and
+changes nothing where no client is too small. At a small alpha most clients are too small, so a
+mixture of classes in them would undo the skew.
 """
 
 from collections.abc import Iterator
@@ -24,13 +22,13 @@ from .partition import IntArray, Partition
 BLOCK = 1 << 18
 
 
-def shuffle_within_groups(keys: NDArray[Any], rng: np.random.Generator) -> IntArray:
+def _shuffle_within_groups(keys: NDArray[Any], rng: np.random.Generator) -> IntArray:
     """Return all positions grouped by increasing key, in random order within a key.
 
     This is `argsort(keys)` with ties broken at random. `keys` holds one value per example, such as
     its class or its client.
 
-    >>> shuffle_within_groups(np.array([1, 0, 1, 0]), np.random.default_rng(0)).tolist()
+    >>> _shuffle_within_groups(np.array([1, 0, 1, 0]), np.random.default_rng(0)).tolist()
     [1, 3, 2, 0]
     """
     shuffled = draw_permutation(len(keys), rng)
@@ -48,16 +46,11 @@ def assign_by_client_sizes(sizes: IntArray, rng: np.random.Generator) -> NDArray
 def assign_by_class_counts(codes: IntArray, counts: IntArray, rng: np.random.Generator) -> IntArray:
     """Assign examples at random so that each client gets its count of every class.
 
-    Args:
-        codes: Class of each example as 0..C-1, [n].
-        counts: Examples of class c for client i, [C, K]. Rows sum to the sizes of the classes.
-        rng: Generator of the shuffle within a class.
-
-    Returns:
-        The client of each example, [n].
+    `codes` [n] are the classes as 0..C-1. `counts` [C, K] are the examples of class c for client i;
+    its rows sum to the sizes of the classes. The result is the client of each example, [n].
     """
     num_classes, num_clients = counts.shape
-    order = shuffle_within_groups(codes, rng)
+    order = _shuffle_within_groups(codes, rng)
     clients = np.tile(build_client_ids(num_clients), num_classes)
     owners = np.empty(len(codes), dtype=clients.dtype)
     owners[order] = np.repeat(clients, counts.ravel())
@@ -65,10 +58,7 @@ def assign_by_class_counts(codes: IntArray, counts: IntArray, rng: np.random.Gen
 
 
 def iter_block_slices(count: int) -> Iterator[slice]:
-    """Yield consecutive slices of `BLOCK` indices that cover 0..count-1.
-
-    Processing a long array in such blocks bounds the memory of temporary arrays.
-    """
+    """Yield consecutive slices of `BLOCK` indices that cover 0..count-1, to bound temporaries."""
     return (slice(first, first + BLOCK) for first in range(0, count, BLOCK))
 
 
@@ -78,10 +68,8 @@ def count_value_occurrences(column: NDArray[Any]) -> tuple[NDArray[Any], IntArra
     >>> [each.tolist() for each in count_value_occurrences(np.array([7, 5, 7]))]
     [[5, 7], [1, 2]]
     """
-    parts = [
-        np.unique(column[part], return_counts=True)
-        for part in iter_block_slices(max(len(column), 1))
-    ]
+    blocks = iter_block_slices(max(len(column), 1))
+    parts = [np.unique(column[block], return_counts=True) for block in blocks]
     block_values, counts = map(np.concatenate, zip(*parts, strict=True))
     values, value_indices = np.unique(block_values, return_inverse=True)
     totals = np.zeros(len(values), dtype=np.int64)
@@ -113,10 +101,7 @@ def draw_permutation(count: int, rng: np.random.Generator) -> NDArray[Any]:
 
 
 def build_client_ids(num_clients: int) -> NDArray[Any]:
-    """Return 0..num_clients-1 in a small integer type, for arrays with one entry per example.
-
-    The narrow dtype saves memory when the ids are repeated to give the client of every example.
-    """
+    """Return 0..num_clients-1 in a small integer type, for arrays with one entry per example."""
     return np.arange(num_clients, dtype=np.min_scalar_type(-int(num_clients)))
 
 
@@ -145,9 +130,8 @@ def split_proportionally(
     """
     cumulative_shares = np.cumsum(shares, axis=-1)
     cuts = cumulative_shares / cumulative_shares[..., -1:] * np.asarray(totals)[..., None]
-    return np.diff(np.rint(cuts + np.asarray(shifts)[..., None]), axis=-1, prepend=0).astype(
-        np.int64
-    )
+    rounded = np.rint(cuts + np.asarray(shifts)[..., None])
+    return np.diff(rounded, axis=-1, prepend=0).astype(np.int64)
 
 
 def split_evenly_with_caps(caps: IntArray, total: int) -> IntArray:
@@ -193,18 +177,8 @@ def enforce_min_size(
     those of its own main class while they last, and otherwise those of as few classes and donors as
     their order allows. No example moves if no client is below `min_size`.
 
-    Args:
-        owners: Client of each example, [n].
-        num_clients: Number of clients.
-        min_size: Minimum size of a client, capped at n // num_clients.
-        rng: Generator that chooses the examples.
-        classes: Class of each example as 0..C-1, [n]; None if the scheme has no label skew to keep.
-
-    Returns:
-        The partition; disjoint and covering 0..n-1.
-
-    Raises:
-        ValueError: min_size is not a non-negative integer.
+    `owners` [n] are the examples' clients, and `classes` [n] their classes as 0..C-1; None if the
+    scheme has no label skew to keep. `min_size` is capped at n // num_clients.
 
     >>> enforce_min_size(np.zeros(9, dtype=np.int64), 2, 3, np.random.default_rng(0))
     Partition(2 clients, sizes 3 to 6)
@@ -215,7 +189,10 @@ def enforce_min_size(
     if not missing.any():
         return Partition.from_owners(owners, num_clients)
     new_sizes = split_evenly_with_caps(sizes, len(owners) - int(missing.sum()))
-    surplus = _draw_surplus_examples(owners, sizes, new_sizes, rng)
+    # Each client keeps the first of its shuffled examples, and gives up the rest.
+    run_lengths = np.c_[new_sizes, sizes - new_sizes].ravel()
+    is_surplus = np.tile([False, True], len(sizes))
+    surplus = _shuffle_within_groups(owners, rng)[np.repeat(is_surplus, run_lengths)]
     # One entry for each missing example.
     receivers = np.repeat(np.arange(num_clients), missing)
     if classes is not None:
@@ -228,26 +205,6 @@ def enforce_min_size(
     partition = Partition.from_owners(owners, num_clients)
     partition.num_filled = int(np.count_nonzero(missing))
     return partition
-
-
-def _draw_surplus_examples(
-    owners: IntArray, sizes: IntArray, new_sizes: IntArray, rng: np.random.Generator
-) -> IntArray:
-    """Randomly choose the examples that large clients give up to clients that are too small.
-
-    Args:
-        owners: Client of each example.
-        sizes: Current number of examples of each client.
-        new_sizes: Number of these examples that each client keeps.
-        rng: Generator that chooses the examples.
-
-    Returns:
-        The dataset indices of the chosen examples, grouped by their client.
-    """
-    order = shuffle_within_groups(owners, rng)
-    run_lengths = np.c_[new_sizes, sizes - new_sizes].ravel()
-    is_surplus = np.repeat(np.tile([False, True], len(sizes)), run_lengths)
-    return order[is_surplus]
 
 
 def _find_main_classes(owners: IntArray, classes: IntArray, num_clients: int) -> IntArray:

@@ -13,19 +13,8 @@ def check_arguments(
 ) -> tuple[NDArray[Any], np.random.Generator]:
     """Validate a partition scheme's common arguments; return the labels and a seeded generator.
 
-    A scheme is a function that partitions a dataset over clients, such as `partitions.iid`.
-
-    Args:
-        labels: One value per example, [n].
-        num_clients: Number of clients, 1 to n.
-        seed: Non-negative integer.
-        kinds: Accepted `dtype.kind` letters of the labels.
-
-    Returns:
-        The labels as an array, and a generator that depends only on the seed.
-
-    Raises:
-        ValueError: `labels`, `num_clients` or `seed` is not as described.
+    `labels` [n] must have one of the `dtype.kind` letters in `kinds`, `num_clients` must be 1 to n,
+    and `seed` a non-negative integer. The generator depends only on the seed.
     """
     column = np.asarray(labels)
     if column.ndim != 1:

@@ -65,36 +65,26 @@ def classes_per_client(
     owners = assign_by_class_counts(codes, counts, rng)
     partition = enforce_min_size(owners, num_clients, min_size, rng, codes)
     class_counts = np.count_nonzero(label_histogram(partition, codes), axis=1)
-    if (class_counts != classes).any():
-        log.warning(
-            "partition.classes=%d cannot be kept: the clients hold %s classes, because %s",
-            classes,
-            class_counts.min()
-            if class_counts.min() == class_counts.max()
-            else f"{class_counts.min()} to {class_counts.max()}",
-            _explain_class_count_mismatch(assignment, classes, min_size),
-        )
-    return partition
+    if (class_counts == classes).all():
+        return partition
 
-
-def _explain_class_count_mismatch(
-    assignment: NDArray[np.bool_], requested_classes: int, min_size: int
-) -> str:
-    """Explain, for a warning, why some clients do not hold exactly `requested_classes` classes.
-
-    `assignment` [C, K] is True where class c is assigned to client k.
-    """
-    num_classes, num_clients = assignment.shape
-    if requested_classes > num_classes:
-        return f"the data have only {num_classes}"
-    if num_clients * requested_classes < num_classes:
-        return (
+    num_classes = len(class_sizes)
+    if classes > num_classes:
+        cause = f"the data have only {num_classes}"
+    elif num_clients * classes < num_classes:
+        cause = (
             f"{num_clients} clients must cover all {num_classes} classes; use at least"
-            f" {-(-num_classes // requested_classes)} clients"
+            f" {-(-num_classes // classes)} clients"
         )
-    if assignment.sum() < num_clients * requested_classes:
-        return f"some classes have too few examples for {num_clients} clients; use fewer clients"
-    return f"small clients are filled up to min_size={min_size}; set partition.min_size=1"
+    elif assignment.sum() < num_clients * classes:
+        cause = f"some classes have too few examples for {num_clients} clients; use fewer clients"
+    else:
+        cause = f"small clients are filled up to min_size={min_size}; set partition.min_size=1"
+    fewest = class_counts.min()
+    most = class_counts.max()
+    message = "partition.classes=%d cannot be kept: the clients hold %s classes, because %s"
+    log.warning(message, classes, fewest if fewest == most else f"{fewest} to {most}", cause)
+    return partition
 
 
 def _assign_classes(
@@ -103,10 +93,8 @@ def _assign_classes(
     """Randomly choose which classes each client holds, aiming at `requested_classes` per client.
 
     Every class goes to at least one client, and to at most as many clients as it has examples
-    (`class_sizes`). These limits can give a client more or fewer classes.
-
-    Returns:
-        A mask [number of classes, num_clients] that is True where a client holds a class.
+    (`class_sizes`). These limits can give a client more or fewer classes. The result is a mask
+    [C, K] that is True where a client holds a class.
     """
     max_holders = np.minimum(class_sizes, num_clients)
     total = min(max(num_clients * requested_classes, len(max_holders)), int(max_holders.sum()))

@@ -110,6 +110,5 @@ def _draw_example_weighted_counts(
     # The largest log-weights plus Gumbel noise are a weighted sample without replacement.
     classes = np.repeat(np.arange(len(remaining_counts)), remaining_counts)
     keys = log_prior[classes] + rng.gumbel(size=len(classes))
-    return np.bincount(
-        classes[np.argpartition(keys, -size)[-size:]], minlength=len(remaining_counts)
-    )
+    drawn = classes[np.argpartition(keys, -size)[-size:]]
+    return np.bincount(drawn, minlength=len(remaining_counts))

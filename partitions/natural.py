@@ -48,9 +48,8 @@ def natural(client_ids: ArrayLike, num_clients: int, seed: int, min_size: int = 
             f"{len(id_sizes)} ids; use fewer clients or a scheme that splits by label:"
             f" num_clients={len(id_sizes)} gives each id a client"
         )
-    client_of_id = build_client_ids(num_clients)[
-        _assign_sources_to_clients(id_sizes, num_clients, rng)
-    ]
+    assigned = _assign_sources_to_clients(id_sizes, num_clients, rng)
+    client_of_id = build_client_ids(num_clients)[assigned]
     owners = np.empty(len(column), dtype=client_of_id.dtype)
     for part in iter_block_slices(len(column)):
         owners[part] = client_of_id[ids.searchsorted(column[part])]
@@ -60,18 +59,10 @@ def natural(client_ids: ArrayLike, num_clients: int, seed: int, min_size: int = 
 def _assign_sources_to_clients(
     source_sizes: IntArray, num_clients: int, rng: np.random.Generator
 ) -> IntArray:
-    """Distribute data sources, such as writers or users, over clients to balance the client sizes.
+    """Return the client of each source, which is a distinct id such as a writer or a user.
 
-    Starting with the largest, each source goes to the client with the fewest examples so far.
-
-    Args:
-        source_sizes: Number of examples of each source, that is, of each distinct id in the
-            dataset.
-        num_clients: Number of clients.
-        rng: Generator that orders sources of equal size.
-
-    Returns:
-        The client of each source. Clients are numbered in the order of their first source.
+    Starting with the largest, each source goes to the client with the fewest examples so far. `rng`
+    orders sources of equal size. Clients are numbered in the order of their first source.
     """
     shuffled = rng.permutation(len(source_sizes))
     largest_first = shuffled[np.argsort(-source_sizes[shuffled], kind="stable")]

@@ -2,11 +2,6 @@
 
 Mini-batches are drawn from each group in proportion to its size. So a client that also stores a
 neighbor's chunk has both in every mini-batch.
-
-Keep the redundant fraction mu with the chunks of a partition.
-
-The cap on a client's batch depends on mu. The chunks alone do not determine it, since no client
-copies more than all examples.
 """
 
 from __future__ import annotations
@@ -127,16 +122,28 @@ class Partition(tuple[IntArray, ...]):
         if isinstance(given, Partition):
             split = given
         elif isinstance(given, Iterable) and not isinstance(given, Mapping | str):
-            arrays = (
-                _validate_and_sort_indices(indices, client) for client, indices in enumerate(given)
-            )
-            split = cls(arrays)
+            split = cls(_validate_and_sort_indices(rows, k) for k, rows in enumerate(given))
         else:
             raise ValueError(
                 f"the scheme returned a {type(given).__name__}; it must return one array of"
                 " indices per client, as a list or a partitions.Partition"
             )
-        _check_clients_and_indices(split, num_clients, num_examples)
+
+        if len(split) != num_clients:
+            raise ValueError(
+                f"the scheme returned {len(split)} clients, but num_clients={num_clients}; it must"
+                " return one array of indices per client"
+            )
+        for client, rows in enumerate(split):
+            if not len(rows):
+                raise ValueError(
+                    f"client {client} holds no example; use fewer clients, or min_size >= 1"
+                )
+            if rows[0] < 0 or rows[-1] >= num_examples:
+                raise ValueError(
+                    f"client {client} has the index {rows[0] if rows[0] < 0 else rows[-1]}; there"
+                    f" are {num_examples} examples, 0 to {num_examples - 1}"
+                )
         return split
 
 
@@ -154,12 +161,7 @@ def _to_increasing_indices(indices: ArrayLike) -> IntArray:
 
 
 def _validate_and_sort_indices(indices: ArrayLike, client: int) -> IntArray:
-    """Validate one client's example indices, and return them as a sorted int64 array.
-
-    Raises:
-        ValueError: The indices are not a 1-D array of distinct integers. The message names
-            `client`.
-    """
+    """Return a client's indices as sorted int64; raise ValueError unless distinct integers [n]."""
     array = np.asarray(indices)
     if array.ndim == 0:
         raise ValueError(
@@ -182,25 +184,6 @@ def _validate_and_sort_indices(indices: ArrayLike, client: int) -> IntArray:
             " repetitions with numpy.unique"
         )
     return values.astype(np.int64)
-
-
-def _check_clients_and_indices(split: Partition, num_clients: int, num_examples: int) -> None:
-    """Raise ValueError for a wrong number of clients, an empty client or an index out of range."""
-    if len(split) != num_clients:
-        raise ValueError(
-            f"the scheme returned {len(split)} clients, but num_clients={num_clients}; it must"
-            " return one array of indices per client"
-        )
-    for client, rows in enumerate(split):
-        if not len(rows):
-            raise ValueError(
-                f"client {client} holds no example; use fewer clients, or min_size >= 1"
-            )
-        if rows[0] < 0 or rows[-1] >= num_examples:
-            raise ValueError(
-                f"client {client} has the index {rows[0] if rows[0] < 0 else rows[-1]}; there are"
-                f" {num_examples} examples, 0 to {num_examples - 1}"
-            )
 
 
 def _merge_client_chunks(client_chunks: tuple[tuple[IntArray, ...], ...]) -> Iterator[IntArray]:
@@ -229,7 +212,11 @@ def _merge_client_chunks(client_chunks: tuple[tuple[IntArray, ...], ...]) -> Ite
 
 
 class _RedundantChunks(tuple[tuple[IntArray, ...], ...]):
-    """The chunks of all clients; `fedlocal.Clients` reads their `mu`."""
+    """The chunks of all clients, with the redundant fraction `mu` that `fedlocal.Clients` reads.
+
+    The cap on a client's batch depends on mu. The chunks alone do not determine it, since no client
+    copies more than all examples.
+    """
 
     mu: float
 

@@ -3,7 +3,7 @@
 import math
 
 import numpy as np
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import ArrayLike
 
 from ._assignment import (
     assign_by_client_sizes,
@@ -51,28 +51,17 @@ def quantity(
     Partition(4 clients, sizes 25 to 25)
     """
     column, rng = check_arguments(labels, num_clients, seed)
-    shares = _draw_relative_sizes(law, alpha, sigma, num_clients, rng)
-    owners = assign_by_client_sizes(split_proportionally(len(column), shares), rng)
-    return enforce_min_size(owners, num_clients, min_size, rng)
-
-
-def _draw_relative_sizes(
-    distribution: str, alpha: float, sigma: float, num_clients: int, rng: np.random.Generator
-) -> NDArray[np.float64]:
-    """Draw the clients' relative sizes [K] from a Dirichlet or lognormal distribution.
-
-    `distribution` is "dirichlet", with the concentration `alpha`, or "lognormal", with the standard
-    deviation `sigma` of the logarithm. The sizes need not sum to 1. Invalid arguments raise
-    ValueError.
-    """
     check_alpha(alpha)
     if not (sigma >= 0 and math.isfinite(sigma)):
         raise ValueError(f"sigma must be finite and not negative, got {sigma}; 0 means equal sizes")
-    if distribution == "dirichlet":
-        return draw_dirichlet_shares(rng, np.full(num_clients, float(alpha)), 1)[0]
-    if distribution == "lognormal":
+    if law == "dirichlet":
+        shares = draw_dirichlet_shares(rng, np.full(num_clients, float(alpha)), 1)[0]
+    elif law == "lognormal":
         logarithms = sigma * rng.standard_normal(num_clients)
-        return np.exp(logarithms - logarithms.max())  # Only ratios matter; this cannot overflow.
-    raise ValueError(
-        f'law must be "dirichlet" or "lognormal", got {distribution!r}; choose one of the two'
-    )
+        shares = np.exp(logarithms - logarithms.max())  # Only ratios matter; this cannot overflow.
+    else:
+        raise ValueError(
+            f'law must be "dirichlet" or "lognormal", got {law!r}; choose one of the two'
+        )
+    owners = assign_by_client_sizes(split_proportionally(len(column), shares), rng)
+    return enforce_min_size(owners, num_clients, min_size, rng)

@@ -19,6 +19,7 @@ too often for examples held too rarely.
 
 from collections import Counter
 from collections.abc import Callable
+from itertools import chain
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -88,7 +89,10 @@ def redundant(
     rng = np.random.default_rng([seed, 1])
     # 0.29 * 100 is less than 29 in floating point; mu < 1 must not be rounded up to 1.
     copies = min(int(mu * num_clients + 1e-9), num_clients - 1)
-    extra = _count_examples_to_copy(base_partition, mu, copies)
+    # The number of examples that each client copies; a large client may find fewer.
+    sizes = np.array([len(chunk) for chunk in base_partition], dtype=np.int64)
+    needed = int(split_evenly_with_caps(total - sizes, copies * total).max())
+    extra = max(round(mu * total), needed)
     client_chunks = [
         _collect_client_chunks(base_partition, client, extra, rng) for client in range(num_clients)
     ]
@@ -101,41 +105,12 @@ def redundant(
     return set_redundancy(partition, mu)
 
 
-def _count_examples_to_copy(
-    base_partition: Partition, redundant_fraction: float, min_copies: int
-) -> int:
-    """Return how many of the other clients' examples each client should store as copies.
-
-    This is the fraction `redundant_fraction` of the dataset, or more if `min_copies` requires that.
-    The result may exceed the number of examples that are available to a large client.
-
-    Args:
-        base_partition: The disjoint partition before any copies are added.
-        redundant_fraction: Redundant fraction of the whole dataset.
-        min_copies: Minimum number of copies of each example, not counting the original.
-    """
-    sizes = np.array([len(chunk) for chunk in base_partition], dtype=np.int64)
-    total = int(sizes.sum())
-    return max(
-        round(redundant_fraction * total),
-        int(split_evenly_with_caps(total - sizes, min_copies * total).max()),
-    )
-
-
 def _collect_client_chunks(
     base_partition: Partition, client: int, num_to_copy: int, rng: np.random.Generator
 ) -> list[IntArray]:
-    """List a client's original examples and the examples that it copies from the next clients.
+    """List a client's own chunk, and then what it copies from each of the next clients in turn.
 
-    Args:
-        base_partition: The disjoint partition before any copies are added.
-        client: Id of the client, which copies from client + 1, client + 2, ... cyclically.
-        num_to_copy: Maximum total number of examples to copy.
-        rng: Generator that subsamples the last source client if not all of its examples fit.
-
-    Returns:
-        One array of example indices per source client, starting with the client's original
-        examples.
+    It copies at most `num_to_copy` examples. The last chunk is subsampled if it does not fit.
     """
     chunks = [base_partition[client]]
     for other in range(client + 1, client + len(base_partition)):
@@ -158,17 +133,19 @@ def _enforce_min_copies(
 ) -> list[list[IntArray]]:
     """Replace surplus copies of examples so that every example has at least `min_copies` copies.
 
-    Args:
-        client_chunks: For each client, arrays of example indices: first its original examples, then
-            its copies of other clients' examples.
-        base_partition: The disjoint partition before any copies were added.
-        min_copies: Minimum number of copies of each example, not counting the original.
-        rng: Generator that chooses the examples to replace.
-
-    Returns:
-        The new `client_chunks`. Every client keeps its size and its original examples.
+    The original does not count as a copy. `client_chunks` has each client's own chunk first. In the
+    result, every client keeps its size and that chunk.
     """
-    counts = _count_copies(client_chunks, base_partition)
+    # Count the copies of each example. Whole chunks are shared arrays, so each is counted once.
+    counts = np.zeros(sum(map(len, base_partition)), dtype=np.min_scalar_type(len(base_partition)))
+    copies_by_chunk = Counter(id(group) for groups in client_chunks for group in groups[1:])
+    for chunk in base_partition:
+        counts[chunk] = copies_by_chunk[id(chunk)]
+    base_ids = set(map(id, base_partition))
+    for group in chain.from_iterable(client_chunks):
+        if id(group) not in base_ids:
+            counts[group] += 1
+
     lacking = np.flatnonzero(counts < min_copies)
     balanced_chunks = []
     # One pass is enough. After it, a client has no surplus copy or holds all examples that lack a
@@ -180,27 +157,6 @@ def _enforce_min_copies(
     return balanced_chunks
 
 
-def _count_copies(client_chunks: list[list[IntArray]], base_partition: Partition) -> IntArray:
-    """Count, for each example, the clients that hold a copy in addition to the original owner.
-
-    Args:
-        client_chunks: For each client, arrays of example indices: first its original examples, then
-            its copies of other clients' examples.
-        base_partition: The disjoint partition before any copies were added.
-    """
-    counts = np.zeros(sum(map(len, base_partition)), dtype=np.min_scalar_type(len(base_partition)))
-    # Whole chunks are shared arrays, so each is counted once.
-    copies_by_chunk = Counter(id(group) for groups in client_chunks for group in groups[1:])
-    for chunk in base_partition:
-        counts[chunk] = copies_by_chunk[id(chunk)]
-    base_ids = set(map(id, base_partition))
-    for group in (
-        group for groups in client_chunks for group in groups if id(group) not in base_ids
-    ):
-        counts[group] += 1
-    return counts
-
-
 def _replace_surplus_copies(
     chunks: list[IntArray],
     under_replicated: IntArray,
@@ -210,16 +166,8 @@ def _replace_surplus_copies(
 ) -> list[IntArray]:
     """Replace one client's copies of over-replicated examples with under-replicated examples.
 
-    Args:
-        chunks: The client's arrays of example indices (chunks). The first holds its
-            original examples, and does not change.
-        under_replicated: Indices of the examples that have too few copies.
-        copy_counts: Number of copies of each example, [n]; updated in place.
-        min_copies: Minimum number of copies of each example.
-        rng: Generator that chooses the examples.
-
-    Returns:
-        The client's new chunks: first those that stay whole, then all other examples as one.
+    `copy_counts` [n] is updated in place. The result has the client's own chunk, then the chunks
+    that stay whole, and then all other examples as one.
     """
     if not len(under_replicated):
         return chunks
@@ -248,16 +196,10 @@ def _replace_surplus_copies(
 def _merge_small_last_chunk(
     chunks: list[IntArray], num_examples: int, num_clients: int
 ) -> list[IntArray]:
-    """Merge a client's last array of copied examples into the previous array if it is too small.
+    """Merge a client's last copied chunk into the previous copied one if it is too small.
 
-    A mini-batch draws from every array (chunk), so the examples of a tiny chunk would be in every
+    A mini-batch draws from every chunk, so the examples of a tiny chunk would be in every
     mini-batch. A chunk is too small below half of `num_examples / num_clients`.
-
-    Args:
-        chunks: The client's arrays of example indices. The first holds its original examples, and
-            is never merged.
-        num_examples: Size of the whole dataset.
-        num_clients: Number of clients.
     """
     if len(chunks) < 3 or 2 * num_clients * len(chunks[-1]) >= num_examples:
         return chunks

@@ -111,19 +111,15 @@ def overlap_matrix(partition: Partition) -> IntArray:
 def _count_overlap_by_matmul(shared_indices: list[NDArray[Any]], num_shared: int) -> IntArray:
     """Count the examples that each pair of clients shares, [K, K], by a matrix product.
 
-    Args:
-        shared_indices: For each client, the sorted positions of its examples among all
-            examples that have several holders.
-        num_shared: Number of examples that have several holders.
+    `shared_indices` has the sorted positions of each client's examples among the `num_shared`
+    examples that have several holders.
     """
     overlap = np.zeros((len(shared_indices), len(shared_indices)), dtype=np.int64)
     for start in range(0, num_shared, _EXAMPLES_PER_PRODUCT):
         block = np.zeros((len(shared_indices), _EXAMPLES_PER_PRODUCT), dtype=np.float32)
+        bounds = [start, min(start + _EXAMPLES_PER_PRODUCT, num_shared)]
         for row, positions in zip(block, shared_indices, strict=True):
-            bounds = np.array(
-                [start, min(start + _EXAMPLES_PER_PRODUCT, num_shared)], positions.dtype
-            )
-            low, high = positions.searchsorted(bounds)
+            low, high = positions.searchsorted(np.array(bounds, positions.dtype))
             row[positions[low:high] - start] = 1
         overlap += (block @ block.T).astype(np.int64)
     return overlap
@@ -134,12 +130,8 @@ def _count_overlap_by_pairs(
 ) -> IntArray:
     """Count the examples that each pair of clients shares, [K, K], by enumerating the pairs.
 
-    This is fast if every example has few holders. The diagonal is 0.
-
-    Args:
-        shared_indices: For each client, the sorted positions of its examples among all
-            examples that have several holders.
-        holder_counts: Number of clients that hold each of these examples.
+    This is fast if every example has few holders. The diagonal is 0. `shared_indices` is as in
+    `_count_overlap_by_matmul`, and `holder_counts` has the number of holders of each position.
     """
     num_clients = len(shared_indices)
     holder_counts = holder_counts.astype(np.int64)

@@ -58,7 +58,15 @@ def save_npz(
             more than 1000 clients share nothing, since it would be large and diagonal.
     """
     chunk_counts, chunk_sizes = _get_chunk_counts_and_sizes(partition)
-    optional = {} if labels is None else _compute_statistics(partition, labels)
+    optional: dict[str, Any] = {}
+    if labels is not None:
+        counts = label_histogram(partition, labels)
+        optional["sizes"] = sizes(partition)
+        optional["label_histogram"] = counts
+        optional["earth_movers_distance"] = compute_histogram_distances(counts, labels)
+        is_small = len(partition) <= _MAX_CLIENTS_FOR_DIAGONAL_OVERLAP
+        if is_small or multiplicity(partition).max(initial=0) > 1:
+            optional["overlap_matrix"] = overlap_matrix(partition)
     if mu := get_redundancy(partition):
         optional["mu"] = np.array(mu)
     indices = np.concatenate([np.empty(0, dtype=np.int64), *_list_chunks(partition)])
@@ -67,8 +75,8 @@ def save_npz(
             file,
             format=np.array(FORMAT),
             indices=indices,
-            chunk_offsets=_compute_offsets(chunk_sizes),
-            client_offsets=_compute_offsets(chunk_counts),
+            chunk_offsets=np.insert(np.cumsum(chunk_sizes), 0, 0),
+            client_offsets=np.insert(np.cumsum(chunk_counts), 0, 0),
             **optional,
         )
 
@@ -96,43 +104,13 @@ def load_npz(path: str | PathLike[str]) -> Partition:
     return set_redundancy(partition, mu)
 
 
-def _compute_statistics(partition: Partition, labels: ArrayLike) -> dict[str, Any]:
-    """Compute a partition's client sizes, label histogram, label skew and overlap matrix.
-
-    The keys are the array names in the .npz file. The overlap matrix is omitted if there are more
-    than 1000 clients and they share no example.
-    """
-    counts = label_histogram(partition, labels)
-    statistics: dict[str, Any] = {
-        "sizes": sizes(partition),
-        "label_histogram": counts,
-        "earth_movers_distance": compute_histogram_distances(counts, labels),
-    }
-    if (
-        len(partition) > _MAX_CLIENTS_FOR_DIAGONAL_OVERLAP
-        and multiplicity(partition).max(initial=0) <= 1
-    ):
-        return statistics
-    return statistics | {"overlap_matrix": overlap_matrix(partition)}
-
-
 def _list_chunks(partition: Partition) -> list[IntArray]:
     """Return the chunks (index arrays) of all clients as one flat list, in client order."""
     return [chunk for chunks in partition.chunks for chunk in chunks]
 
 
 def _get_chunk_counts_and_sizes(partition: Partition) -> tuple[IntArray, IntArray]:
-    """Count a partition's chunks, the index arrays into which each client's examples are divided.
-
-    Returns:
-        The number of chunks of each client, and the number of examples in each chunk in client
-        order.
-    """
+    """Return the number of chunks of each client, and the size of each chunk in client order."""
     chunk_counts = [len(chunks) for chunks in partition.chunks]
     chunk_sizes = [len(chunk) for chunk in _list_chunks(partition)]
     return np.array(chunk_counts, dtype=np.int64), np.array(chunk_sizes, dtype=np.int64)
-
-
-def _compute_offsets(lengths: IntArray) -> IntArray:
-    """Return the cumulative sum of `lengths` with a leading zero: [2, 3] -> [0, 2, 5]."""
-    return np.concatenate([np.zeros(1, dtype=np.int64), np.cumsum(lengths)])
