@@ -1,8 +1,9 @@
 """The slots of a strategy, one folder each, named like the fields of `Strategy`.
 
-Each slot's folder has the abstract base class and the default component in `base.py`, and the other
-components in further modules. A component is a frozen dataclass with pure methods. Its state is a
-tree of tensors (usually a NamedTuple) that is passed in and returned; `()` means "no state".
+Each slot's folder has the abstract base class and the default component in `base.py`. Only
+`Adapters` stands in `strategy.py`, since it rebuilds strategies. A component is a frozen dataclass
+with pure methods. Its state is a tree of tensors (usually a NamedTuple) that is passed in and
+returned; `()` means "no state".
 
 A component has a client half and a server half: the methods that run on a client, and the methods
 that run on the server. Client-side methods operate on one client, with flat parameter vectors [P];

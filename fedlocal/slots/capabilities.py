@@ -1,6 +1,7 @@
 """Mixins with which a component opts into optional features of the round.
 
-The round tests for these classes, and never for a concrete component.
+The round tests for these classes, and never for a concrete component. The mixins of aggregation
+rules that work with a compressor are in `mixing/base.py`, since compressors use this module.
 """
 
 from abc import ABC, abstractmethod

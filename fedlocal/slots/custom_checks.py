@@ -31,14 +31,10 @@ _EXAMPLE_WEIGHTED = WeakValueDictionary[int, Component]()
 
 
 def remember_if_weighted_by_size(components: Sequence[Any], mixing: Mixing) -> None:
-    """Remember a strategy's components if it averages clients weighted by example count.
+    """Remember a strategy's client optimizer and period if it weights clients by example count.
 
     A copy made by `dataclasses.replace` shares these objects. This global record thus allows a
     warning if the copy's new aggregation rule drops the weights.
-
-    Args:
-        components: The strategy's client optimizer and schedule of local steps, recorded by id.
-        mixing: The strategy's aggregation rule.
     """
     by_examples = type(mixing) is WeightedMean and mixing.weights == "examples"
     if by_examples:
@@ -48,10 +44,8 @@ def remember_if_weighted_by_size(components: Sequence[Any], mixing: Mixing) -> N
 def warn_of_dropped_size_weighting(components: Sequence[Any], mixing: Mixing) -> None:
     """Warn if a user's aggregation rule with equal weights has replaced an example-weighted mean.
 
-    Args:
-        components: The strategy's client optimizer and schedule of local steps. Their identity
-            shows whether the strategy was copied from one that weighted clients by example count.
-        mixing: The strategy's current aggregation rule.
+    `components` are the strategy's client optimizer and period. Their identity shows whether the
+    strategy was copied from one that weighted clients by example count.
     """
     kind = type(mixing)
     was_weighted = any(id(one) in _EXAMPLE_WEIGHTED for one in components)
@@ -85,10 +79,7 @@ def warn_of_missing_overrides(strategy_field: str, component: Component) -> None
 
 
 def _describe_missing_overrides(cls: type) -> str:
-    """Return a warning text if a user's component class overrides nothing or misspells an override.
-
-    The result is "" if there is no such problem.
-    """
+    """Return a warning if a user's component overrides nothing or misspells a hook; else ""."""
     bases = [base for base in cls.__mro__ if is_shipped_with_fedlocal(base)]
     base = next(base for base in bases if issubclass(base, Component))
     inherited = {name for each in bases for name in vars(each) if not name.startswith("__")}
@@ -135,11 +126,7 @@ def _describe_misnamed_hook(
 ) -> str:
     """Return a warning about the first unused name that resembles a missing hook, or "".
 
-    Args:
-        unused_names: Names of members that are not hooks, and that no other member refers to.
-        members: The members that the user's class defines, by name.
-        hook_names: Names of the hooks that the class can override.
-        min_similarity: Similarity in [0, 1] from which a name counts as a misspelling.
+    `unused_names` are the `members` that are no hooks, and that no other member refers to.
     """
     for name in unused_names:
         nearest = _sort_hooks_by_similarity(name, hook_names)[0]
@@ -149,13 +136,8 @@ def _describe_misnamed_hook(
 
 
 def _collect_user_defined_members(cls: type) -> dict[str, Any]:
-    """Return the attributes of `cls` by name, including those inherited from user-defined bases.
-
-    Attributes of `object` and of classes that ship with fedlocal are left out.
-    """
-    custom_bases = [
-        base for base in reversed(cls.__mro__[:-1]) if not is_shipped_with_fedlocal(base)
-    ]
+    """Return the attributes of `cls` and of its user-defined bases by name."""
+    custom_bases = [one for one in reversed(cls.__mro__[:-1]) if not is_shipped_with_fedlocal(one)]
     return {name: value for base in custom_bases for name, value in vars(base).items()}
 
 

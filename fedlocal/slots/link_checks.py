@@ -1,4 +1,4 @@
-"""The lines with which a run reports its drift rate and its unstable pairs of components."""
+"""Check a bound strategy's compressors: their formats, their density and their stability."""
 
 import sys
 from collections.abc import Iterator
@@ -29,10 +29,94 @@ _SINGLE_ROUND = Instability(
 )
 
 
+def check_compressor_formats(strategy: Strategy, flat_params: Tensor) -> None:
+    """Check that the uplink and downlink compressors produce the message format they declare.
+
+    Each compressor encodes a vector of zeros, and the result is compared with its `layout`.
+    The strategy is bound, and `flat_params` [P] are the model's parameters.
+
+    Raises:
+        ValueError: An encoded tensor has another length or floating-point type than declared, or a
+            `Shifted` compressor lacks the matching aggregation rule.
+
+    >>> from strategies import local_sgd
+    >>> check_compressor_formats(local_sgd(), torch.zeros(3))
+    """
+    check_shifted_compression(strategy.uplink, strategy.downlink, strategy.mixing)
+    size = len(flat_params)
+    dtype = flat_params.dtype
+    for slot in ("uplink", "downlink"):
+        compressor: Compressor = getattr(strategy, slot)
+        noise = flat_params.new_zeros(compressor.noise_size(size))
+        zeros = torch.zeros_like(flat_params)
+        message, _ = compressor.encode(zeros, compressor.init(flat_params), noise)
+        name = f"{slot}={compressor}"
+        for tensor, field in _pair_tensors_with_fields(name, message, compressor.layout(size)):
+            if tensor.numel() != field.length:
+                raise ValueError(
+                    f"{name} encodes {tensor.numel()} values where its layout declares"
+                    f" {field.length}; declare as many as are sent"
+                )
+            if field.bits == 0 and tensor.is_floating_point() and tensor.dtype != dtype:
+                raise ValueError(
+                    f"{name} encodes {tensor.dtype} where its layout declares floating point of the"
+                    f" run's {dtype}, which would be counted and sent; encode {dtype}, or the bits"
+                    f" as unsigned integers with Field({field.length},"
+                    f" bits={8 * tensor.dtype.itemsize})"
+                )
+
+
+def _pair_tensors_with_fields(
+    compressor_name: str, message: Tree, layout: Tree
+) -> Iterator[tuple[Tensor, Field]]:
+    """Yield each tensor of a message with its `Field`; raise ValueError if the nesting differs."""
+    if isinstance(layout, Field) and isinstance(message, Tensor):
+        yield message, layout
+        return
+    is_nested = isinstance(message, tuple) and not isinstance(layout, Field)
+    if not is_nested or len(message) != len(layout):
+        raise ValueError(
+            f"{compressor_name} encodes a message whose structure differs from its layout;"
+            " make the two match"
+        )
+    for part, part_layout in zip(message, layout, strict=True):
+        yield from _pair_tensors_with_fields(compressor_name, part, part_layout)
+
+
+def check_uplink_density(strategy: Strategy, flat_params: Tensor) -> None:
+    """Raise ValueError if uploads are too sparse for coordinate-wise robust aggregation.
+
+    If the uplink compressor zeroes more than half of the values, an aggregation rule such as the
+    coordinate-wise median returns mostly zeros.
+
+    The check sends a random normal vector over the uplink, and counts the nonzero decoded values.
+    """
+    uplink = strategy.uplink
+    mixing = strategy.mixing
+    size = len(flat_params)
+    if not mixing.coordinatewise or uplink.lossless:
+        return
+    rng = create_generator(0, Purpose.MIXING)
+    v = torch.from_numpy(rng.standard_normal(size)).to(flat_params)
+    noise = torch.from_numpy(rng.random(uplink.noise_size(size))).to(flat_params)
+    message, _ = uplink.encode(v, uplink.init(flat_params), noise)
+    density = int(uplink.decode(message, noise, size).count_nonzero()) / size
+    if density < 0.5:
+        raise ValueError(
+            f"mixing={type(mixing).__name__} ranks the values of each coordinate, and after"
+            f" uplink={uplink} only {100 * density:.2g} % of them are nonzero, so the result is 0;"
+            " use mixing=geometric_median, multi_krum or centered_clipping, or send more than half"
+        )
+
+
 def report_stability(strategy: Strategy, size: int) -> None:
     """Print a bound strategy's drift rate, once in a sweep, and warn of its unstable pairs."""
-    if (line := _describe_drift_rate(strategy)) and NOTICES.is_new(line):
-        print(line, file=sys.stderr, flush=True)
+    damped = find_damped_form(strategy.correction)
+    if damped is not None and damped.applied_rate != 1:
+        origin = ", chosen for the uplink" if damped.is_default else ""
+        line = f"{DRIFT_RATE_PREFIX}{damped.applied_rate:.3g}{origin}; the paper's rule has 1"
+        if NOTICES.is_new(line):
+            print(line, file=sys.stderr, flush=True)
     for warning in describe_unstable_pairs(strategy, size):
         log.warning("%s", warning)
 
@@ -41,15 +125,6 @@ def advise_on_divergence(strategy: Strategy, size: int, usual_advice: str) -> st
     """Return the advice for a diverging run, which names its unstable pairs first."""
     pairs = describe_unstable_pairs(strategy, size)
     return f"{'; '.join(pairs)}. Otherwise, {usual_advice}" if pairs else usual_advice
-
-
-def _describe_drift_rate(strategy: Strategy) -> str:
-    """Return the line that states a bound strategy's drift rate; "" unless it is below 1."""
-    damped = find_damped_form(strategy.correction)
-    if damped is None or damped.applied_rate == 1:
-        return ""
-    origin = ", chosen for the uplink" if damped.is_default else ""
-    return f"{DRIFT_RATE_PREFIX}{damped.applied_rate:.3g}{origin}; the paper's rule has 1"
 
 
 def describe_unstable_pairs(strategy: Strategy, size: int) -> list[str]:
@@ -78,113 +153,3 @@ def _name_compressor(compressor: Compressor) -> str:
     name = type(compressor).__name__
     wrapped = getattr(compressor, "compressor", None)
     return f"{name}({_name_compressor(wrapped)})" if isinstance(wrapped, Compressor) else name
-
-
-def check_compressor_formats(strategy: Strategy, flat_params: Tensor) -> None:
-    """Check that the uplink and downlink compressors produce the message format they declare.
-
-    Each compressor encodes a vector of zeros, and the result is compared with its `layout`.
-
-    Args:
-        strategy: Strategy, bound to the model's layers.
-        flat_params: The model's flat parameter vector, [P].
-
-    Raises:
-        ValueError: An encoded tensor has another length or floating-point type than declared, or a
-            `Shifted` compressor lacks the matching aggregation rule.
-
-    >>> from strategies import local_sgd
-    >>> check_compressor_formats(local_sgd(), torch.zeros(3))
-    """
-    check_shifted_compression(strategy.uplink, strategy.downlink, strategy.mixing)
-    for slot in ("uplink", "downlink"):
-        compressor: Compressor = getattr(strategy, slot)
-        noise = flat_params.new_zeros(compressor.noise_size(len(flat_params)))
-        message, _ = compressor.encode(
-            torch.zeros_like(flat_params), compressor.init(flat_params), noise
-        )
-        for tensor, field in _pair_tensors_with_fields(
-            f"{slot}={compressor}", message, compressor.layout(len(flat_params))
-        ):
-            _check_message_tensor(f"{slot}={compressor}", tensor, field, flat_params.dtype)
-
-
-def check_uplink_density(strategy: Strategy, flat_params: Tensor) -> None:
-    """Raise ValueError if uploads are too sparse for coordinate-wise robust aggregation.
-
-    If the uplink compressor zeroes more than half of the values, an aggregation rule such as the
-    coordinate-wise median returns mostly zeros.
-
-    The check sends a random normal vector over the uplink, and counts the nonzero decoded values.
-
-    Args:
-        strategy: Strategy, bound to the model's layers.
-        flat_params: The model's flat parameter vector, [P].
-    """
-    uplink = strategy.uplink
-    mixing = strategy.mixing
-    size = len(flat_params)
-    if not mixing.coordinatewise or uplink.lossless:
-        return
-    rng = create_generator(0, Purpose.MIXING)
-    v = torch.from_numpy(rng.standard_normal(size)).to(flat_params)
-    noise = torch.from_numpy(rng.random(uplink.noise_size(size))).to(flat_params)
-    message, _ = uplink.encode(v, uplink.init(flat_params), noise)
-    density = int(uplink.decode(message, noise, size).count_nonzero()) / size
-    if density < 0.5:
-        raise ValueError(
-            f"mixing={type(mixing).__name__} ranks the values of each coordinate, and after"
-            f" uplink={uplink} only {100 * density:.2g} % of them are nonzero, so the result is 0;"
-            " use mixing=geometric_median, multi_krum or centered_clipping, or send more than half"
-        )
-
-
-def _check_message_tensor(
-    compressor_name: str, tensor: Tensor, declared_format: Field, dtype: torch.dtype
-) -> None:
-    """Raise ValueError if an encoded tensor has another length or float dtype than declared.
-
-    Args:
-        compressor_name: Description of the compressor, for the error message.
-        tensor: One tensor of a message that the compressor has encoded.
-        declared_format: The wire format that the compressor declares for this tensor.
-        dtype: The model's dtype, in which floating-point values must be sent.
-    """
-    if tensor.numel() != declared_format.length:
-        raise ValueError(
-            f"{compressor_name} encodes {tensor.numel()} values where its layout declares"
-            f" {declared_format.length}; declare as many as are sent"
-        )
-    if declared_format.bits == 0 and tensor.is_floating_point() and tensor.dtype != dtype:
-        raise ValueError(
-            f"{compressor_name} encodes {tensor.dtype} where its layout declares floating point"
-            f" of the run's {dtype}, which would be counted and sent; encode {dtype}, or the"
-            " bits as unsigned integers with"
-            f" Field({declared_format.length}, bits={8 * tensor.dtype.itemsize})"
-        )
-
-
-def _pair_tensors_with_fields(
-    compressor_name: str, message: Tree, layout: Tree
-) -> Iterator[tuple[Tensor, Field]]:
-    """Yield each tensor of a compressor's message together with its declared wire format.
-
-    Args:
-        compressor_name: Description of the compressor, for the error message.
-        message: The encoded message, a tensor or nested tuples of tensors.
-        layout: The same nesting, with a `Field` (length and bit width) in place of each tensor.
-
-    Raises:
-        ValueError: `message` and `layout` are nested differently.
-    """
-    if isinstance(layout, Field) and isinstance(message, Tensor):
-        yield message, layout
-        return
-    is_nested = isinstance(message, tuple) and not isinstance(layout, Field)
-    if not is_nested or len(message) != len(layout):
-        raise ValueError(
-            f"{compressor_name} encodes a message whose structure differs from its layout;"
-            " make the two match"
-        )
-    for part, part_layout in zip(message, layout, strict=True):
-        yield from _pair_tensors_with_fields(compressor_name, part, part_layout)

@@ -1,8 +1,7 @@
 """Components that the LoRA strategies share: optimizers, aggregation and compressors.
 
-Compressors and local steps for strategies that merge LoRA adapters into the base weights W.
-
-Only the factors and the other trained parameters are sent, and only they are updated locally.
+The compressors and the optimizer wrapper serve strategies that merge the adapters into the base
+weights W. Only the factors and the other trained parameters are sent and updated locally.
 """
 
 from dataclasses import dataclass, field, replace
@@ -110,9 +109,7 @@ class FactorLink(Compressor):
     @cached_property
     def _rest(self) -> IntArray:
         """Flat indices of the parameters that are neither LoRA factors nor their base weights."""
-        adapted = {
-            name for adapter in self.spec.adapters for name in (adapter.a, adapter.b, adapter.base)
-        }
+        adapted = {name for one in self.spec.adapters for name in (one.a, one.b, one.base)}
         other_names = [name for name in self.spec.names if name not in adapted]
         return _locate_parameters(self.spec, other_names)
 
@@ -133,9 +130,8 @@ class OwnFactors(FactorLink):
     @cached_property
     def _parts(self) -> list[IntArray]:
         """Flat indices of the factors between each pair of consecutive client ranks."""
-        return [
-            _find_lora_rank_indices(self.spec, *ends) for ends in pairwise(sorted({0, *self.ranks}))
-        ]
+        ranges = pairwise(sorted({0, *self.ranks}))
+        return [_find_lora_rank_indices(self.spec, *ends) for ends in ranges]
 
     @property
     def has_unused_ranks(self) -> bool:
@@ -168,10 +164,8 @@ class Stacks(FactorLink, ForwardsUpdates):
     @cached_property
     def _parts(self) -> list[IntArray]:
         """Flat indices of the factors that each client trains."""
-        indices_by_rank = {
-            rank: _find_lora_rank_indices(self.spec, 0, rank) for rank in set(self.ranks)
-        }
-        return [indices_by_rank[rank] for rank in self.ranks]
+        by_rank = {rank: _find_lora_rank_indices(self.spec, 0, rank) for rank in set(self.ranks)}
+        return [by_rank[rank] for rank in self.ranks]
 
     @property
     def is_smaller_than_model(self) -> bool:
@@ -192,10 +186,8 @@ class Stacks(FactorLink, ForwardsUpdates):
         rows = zip(clients.tolist(), info.read, received, info.scale * info.weights, strict=True)
         for client, start, change, weight in rows:
             model = start + change
-            body = _gather_values(
-                _scatter_values(model, b_indices, weight * _gather_values(model, b_indices)),
-                self._parts[client],
-            )
+            weighted = _scatter_values(model, b_indices, weight * _gather_values(model, b_indices))
+            body = _gather_values(weighted, self._parts[client])
             parts[client] = OptionalField(torch.ones_like(parts[client].flag), body[None])
         return message._replace(parts=tuple(parts))
 

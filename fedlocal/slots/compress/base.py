@@ -1,7 +1,5 @@
 """Base class of compressors, the layout of their messages, and their evaluation in blocks.
 
-Blockwise evaluation of elementwise functions of long vectors on a CPU.
-
 A formula of ten operations on a long vector writes ten long vectors to newly allocated memory,
 whose page faults cost more than a copy. On blocks that fit a core's cache the same operations give
 the same bits, and only the result is a long vector.
@@ -66,11 +64,8 @@ class Compressor(Component):
     def __init_subclass__(cls) -> None:
         """Make a user's own `decode` take precedence over an inherited `decode_rows`."""
         super().__init_subclass__()
-        if (
-            "decode" in vars(cls)
-            and "decode_rows" not in vars(cls)
-            and not is_shipped_with_fedlocal(cls)
-        ):
+        lacks_rows = "decode" in vars(cls) and "decode_rows" not in vars(cls)
+        if lacks_rows and not is_shipped_with_fedlocal(cls):
             cls.decode_rows = Compressor.decode_rows
 
     @property
@@ -160,11 +155,9 @@ def apply_in_blocks(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor
     >>> apply_in_blocks(torch.mul, torch.tensor([1.0, 2.0]), torch.tensor([3.0]))
     tensor([3., 6.])
     """
-    return (
-        _BlockwiseFunction.apply(function, *tensors)
-        if is_long_cpu_vector(tensors[0])
-        else function(*tensors)
-    )  # type: ignore[return-value]
+    if not is_long_cpu_vector(tensors[0]):
+        return function(*tensors)
+    return _BlockwiseFunction.apply(function, *tensors)  # type: ignore[return-value]
 
 
 class _BlockwiseFunction(torch.autograd.Function):

@@ -104,7 +104,6 @@ class DecayedFeedback(ErrorFeedback):
     decay: float
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless 0 <= decay <= 1."""
         check_number("the decay of the error", self.decay)
         if not 0 <= self.decay <= 1:
             raise ValueError(
@@ -208,7 +207,6 @@ class ErrorReset(Compressor):
     period: int
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a period below 1, or a compressor with error feedback."""
         if self.period != int(self.period) or self.period < 1:
             raise ValueError(
                 f"reset_period must be a whole number of exchanges >= 1, got {self.period}"
@@ -269,37 +267,6 @@ class ErrorReset(Compressor):
         return torch.split(noise, [self.step.noise_size(size), self.reset.noise_size(size)])
 
 
-def link(
-    compressor: Compressor,
-    error_feedback: bool | None = None,
-    per_layer: bool = False,
-    decay: float | None = None,
-) -> Compressor:
-    """Build an uplink or downlink compressor with optional per-layer use and error feedback.
-
-    The arguments are the settings in `conf/uplink` and `conf/downlink`.
-
-    Strategies that are defined with error feedback add it where `error_feedback` is None. Setting
-    `decay` adds error feedback whose residual is multiplied by `decay` before each message.
-
-    Args:
-        compressor: The compressor of the messages.
-        error_feedback: Whether to add error feedback. None leaves the choice to the strategy.
-        per_layer: Whether to compress each layer separately.
-        decay: Decay of the error feedback's residual, in [0, 1]; None means no decay.
-
-    Raises:
-        ValueError: There is a decay, and error feedback is switched off.
-    """
-    if per_layer:
-        compressor = PerLayer(compressor)
-    if decay is not None and error_feedback is False:
-        raise ValueError(f"decay={decay} applies only to error feedback; set error_feedback=true")
-    if decay is not None:
-        return DecayedFeedback(compressor, decay)
-    return ErrorFeedback(compressor) if error_feedback else compressor
-
-
 class TriggerState(NamedTuple):
     """The sender's state in `Triggered`, the compressor that skips updates below a threshold.
 
@@ -340,7 +307,6 @@ class Triggered(Compressor):
     batched_fields: ClassVar[tuple[str, ...]] = ("threshold", "exponent")
 
     def __post_init__(self) -> None:
-        """Raise ValueError for values outside their range, or inner error feedback."""
         check_number("threshold", self.threshold, "; 0 always sends", least=0, infinite=True)
         check_number("exponent", self.exponent)
         if not 0 <= self.exponent < 1:
@@ -385,3 +351,34 @@ class Triggered(Compressor):
 
     def layout(self, size: int) -> OptionalField:
         return OptionalField(Field(1, bits=1), self.compressor.layout(size))
+
+
+def link(
+    compressor: Compressor,
+    error_feedback: bool | None = None,
+    per_layer: bool = False,
+    decay: float | None = None,
+) -> Compressor:
+    """Build an uplink or downlink compressor with optional per-layer use and error feedback.
+
+    The arguments are the settings in `conf/uplink` and `conf/downlink`.
+
+    Strategies that are defined with error feedback add it where `error_feedback` is None. Setting
+    `decay` adds error feedback whose residual is multiplied by `decay` before each message.
+
+    Args:
+        compressor: The compressor of the messages.
+        error_feedback: Whether to add error feedback. None leaves the choice to the strategy.
+        per_layer: Whether to compress each layer separately.
+        decay: Decay of the error feedback's residual, in [0, 1]; None means no decay.
+
+    Raises:
+        ValueError: There is a decay, and error feedback is switched off.
+    """
+    if per_layer:
+        compressor = PerLayer(compressor)
+    if decay is not None and error_feedback is False:
+        raise ValueError(f"decay={decay} applies only to error feedback; set error_feedback=true")
+    if decay is not None:
+        return DecayedFeedback(compressor, decay)
+    return ErrorFeedback(compressor) if error_feedback else compressor

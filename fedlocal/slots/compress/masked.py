@@ -73,7 +73,6 @@ class Fragments(Mask):
     stripes: int = 1
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless `count` and `stripes` are whole numbers >= 1."""
         check_integer("fragments", self.count, 1)
         check_integer("stripes", self.stripes, 1)
 

@@ -46,17 +46,14 @@ class Tiling(NamedTuple):
         return grid.transpose(1, 2).flatten()
 
 
-def compute_tilings(shapes: Shapes, max_side: int, size: int) -> list[Tiling]:
+def _compute_tilings(shapes: Shapes, max_side: int, size: int) -> list[Tiling]:
     """Divide each layer into the largest equal chunks whose sides are at most `max_side`.
 
     `shapes` are the layers' shapes, and `size` is their expected total number of scalars. A layer
     is treated as a matrix with its first dimension as rows; a vector is one column.
 
-    >>> compute_tilings(((128, 65),), 64, 128 * 65)
+    >>> _compute_tilings(((128, 65),), 64, 128 * 65)
     [Tiling(down=2, height=64, across=5, width=13)]
-
-    Raises:
-        ValueError: The layers do not have `size` scalars.
     """
     if size != (total_size := sum(map(prod, shapes))):
         raise ValueError(
@@ -102,9 +99,8 @@ class _PerChunkTopK(TopK):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Sparse, Tree]:
         chunks = self.tiling.split_matrix(v).flatten(1)
-        indices = torch.topk(
-            compute_tie_broken_scores(chunks, self.k).abs(), self.k, sorted=False
-        ).indices
+        scores = compute_tie_broken_scores(chunks, self.k).abs()
+        indices = torch.topk(scores, self.k, sorted=False).indices
         return Sparse(chunks.gather(1, indices).flatten(), indices.flatten()), state
 
     def decode(self, message: Sparse, noise: Tensor, size: int) -> Tensor:
@@ -164,9 +160,8 @@ class ChunkedTopK(Compressor):
         return sum(link.noise_size(n) for link, n in self.build_layer_compressors(size))
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tree, Tree]:
-        parts = zip(
-            self._assign_layer_noise(noise, v.shape[0]), _split_layers(v, self.shapes), strict=True
-        )
+        links = self._assign_layer_noise(noise, v.shape[0])
+        parts = zip(links, _split_layers(v, self.shapes), strict=True)
         messages = tuple(link.encode(part, (), uniforms)[0] for (link, _, uniforms), part in parts)
         return messages, state
 
@@ -183,7 +178,7 @@ class ChunkedTopK(Compressor):
 
     def build_layer_compressors(self, size: int) -> list[tuple[Compressor, int]]:
         """Return the pair (compressor, number of scalars) for each layer."""
-        tilings = compute_tilings(self.shapes, self.chunk, size)
+        tilings = _compute_tilings(self.shapes, self.chunk, size)
         sparsifiers = [
             _PerChunkTopK(tiling=one, k=self._count_kept(one.height * one.width)) for one in tilings
         ]
@@ -217,7 +212,6 @@ class DCT(CompressorWrapper):
     shapes: Shapes = ()
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless chunk is a whole number >= 1 and error feedback is outside."""
         check_integer("chunk", self.chunk, 1, "; the paper uses 64")
         if has_error_feedback(self.compressor):
             raise ValueError(
@@ -255,17 +249,18 @@ class DCT(CompressorWrapper):
 
     def invert(self, coefficients: Tensor) -> Tensor:
         """Apply the inverse DCT to each chunk of the coefficients [P]; return a vector [P]."""
-        layers = self._split_with_bases(coefficients)
-        return torch.cat(
-            [
-                t.join_chunks(_zero_rounding_errors(left @ c @ right.T))
-                for t, left, c, right in layers
-            ]
-        )
+        layers = []
+        for tiling, left, spectra, right in self._split_with_bases(coefficients):
+            chunks = left @ spectra @ right.T
+            magnitudes = chunks.abs()
+            tolerance = ROUNDING_ULPS * torch.finfo(chunks.dtype).eps
+            rounding = tolerance * magnitudes.amax((1, 2), keepdim=True)
+            layers.append(tiling.join_chunks(torch.where(magnitudes < rounding, 0.0, chunks)))
+        return torch.cat(layers)
 
     def _split_with_bases(self, v: Tensor) -> list[tuple[Tiling, Tensor, Tensor, Tensor]]:
         """Return (tiling, left DCT basis, chunks, right DCT basis) for each layer."""
-        tilings = compute_tilings(self.shapes, self.chunk, len(v))
+        tilings = _compute_tilings(self.shapes, self.chunk, len(v))
         pairs = zip(tilings, _split_layers(v, self.shapes), strict=True)
         return [
             (t, _build_dct_basis(t.height, v), t.split_matrix(part), _build_dct_basis(t.width, v))
@@ -279,16 +274,6 @@ def _build_dct_basis(points: int, like: Tensor) -> Tensor:
     steps = torch.outer(2 * torch.arange(points) + 1, torch.arange(points)) % (4 * points)
     basis = torch.cos(pi / (2 * points) * steps.double())
     return (basis / basis.norm(dim=0)).to(like.dtype).to(like.device)
-
-
-def _zero_rounding_errors(chunks: Tensor) -> Tensor:
-    """Return the chunks [n, height, width] with entries as small as rounding errors set to 0.
-
-    The threshold is `ROUNDING_ULPS` machine epsilons times the largest magnitude in the chunk.
-    """
-    magnitudes = chunks.abs()
-    rounding = ROUNDING_ULPS * torch.finfo(chunks.dtype).eps * magnitudes.amax((1, 2), keepdim=True)
-    return torch.where(magnitudes < rounding, 0.0, chunks)
 
 
 class Factors(NamedTuple):
@@ -329,7 +314,6 @@ class PowerSGD(Compressor):
     shapes: tuple[tuple[int, ...], ...] = ()
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless rank is a whole number >= 1."""
         if self.rank != int(self.rank) or self.rank < 1:
             raise ValueError(f"rank must be a whole number >= 1, got {self.rank}; 2 is usual")
 
@@ -339,48 +323,46 @@ class PowerSGD(Compressor):
     def init(self, x: Tensor) -> tuple[Tree, ...]:
         return tuple(
             _orthonormalize(
-                _build_cosine_basis(part.numel() // shape[0], self._choose_rank(shape), x)
+                _build_cosine_basis(prod(shape) // shape[0], self._choose_rank(shape), x)
             )
             if len(shape) > 1
             else ()
-            for part, shape in self._split_layers(x)
+            for shape in self._check_size(x.shape[0])
         )
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tree, Tree]:
+        layers = _split_layers(v, self._check_size(v.shape[0]))
         pairs = [
             _factorize_matrix(part.reshape(shape[0], -1), query)
             if len(shape) > 1
             else (Dense(part), query)
-            for (part, shape), query in zip(self._split_layers(v), state, strict=True)
+            for part, shape, query in zip(layers, self.shapes, state, strict=True)
         ]
         return tuple(message for message, _ in pairs), tuple(query for _, query in pairs)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
-        parts = zip(message, self.shapes, strict=True)
-        return torch.cat(
-            [_reconstruct_layer(part, self._choose_rank(shape)) for part, shape in parts]
-        )
+        layers = []
+        for part, shape in zip(message, self.shapes, strict=True):
+            if isinstance(part, Dense):
+                layers.append(part.values)
+            else:
+                left, right = (factor.reshape(-1, self._choose_rank(shape)) for factor in part)
+                layers.append((left @ right.T).reshape(-1))
+        return torch.cat(layers)
 
     def layout(self, size: int) -> Tree:
-        return tuple(self._build_layer_layout(shape) for shape in self._check_size(size))
-
-    def _build_layer_layout(self, shape: tuple[int, ...]) -> Tree:
-        """Return the message layout of one layer."""
-        if len(shape) < 2:
-            return Dense(Field(prod(shape)))  # type: ignore[arg-type]
-        rank = self._choose_rank(shape)
-        right_size = rank * prod(shape[1:])
-        return Factors(Field(rank * shape[0]), Field(right_size))  # type: ignore[arg-type]
+        layouts = []
+        for shape in self._check_size(size):
+            if len(shape) < 2:
+                layouts.append(Dense(Field(prod(shape))))  # type: ignore[arg-type]
+            else:
+                rank = self._choose_rank(shape)
+                layouts.append(Factors(Field(rank * shape[0]), Field(rank * prod(shape[1:]))))  # type: ignore[arg-type]
+        return tuple(layouts)
 
     def _choose_rank(self, shape: tuple[int, ...]) -> int:
         """Return the rank used for a layer, or 0 if the layer is sent uncompressed."""
         return min(self.rank, shape[0], prod(shape[1:])) if len(shape) > 1 else 0
-
-    def _split_layers(self, v: Tensor) -> list[tuple[Tensor, tuple[int, ...]]]:
-        """Split v [P] into flat layers, each paired with its shape."""
-        shapes = self._check_size(v.shape[0])
-        parts = torch.split(v, [prod(shape) for shape in shapes])
-        return list(zip(parts, shapes, strict=True))
 
     def _check_size(self, size: int) -> tuple[tuple[int, ...], ...]:
         """Return the layers' shapes; raise ValueError unless they total `size` scalars."""
@@ -396,10 +378,8 @@ class PowerSGD(Compressor):
 def _factorize_matrix(matrix: Tensor, start_basis: Tensor) -> tuple[Factors, Tensor]:
     """Approximate a matrix [n, m] with rank r by one step of power iteration, as in PowerSGD.
 
-    `start_basis` [m, r] is the orthonormal basis from which the iteration starts.
-
-    Returns:
-        The two low-rank factors, and the `start_basis` for the next message.
+    The iteration starts from the orthonormal `start_basis` [m, r]. The result has the two factors,
+    and the basis for the next message.
     """
     # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
     largest = torch.maximum(matrix.amax(), -matrix.amin()).abs()
@@ -409,14 +389,6 @@ def _factorize_matrix(matrix: Tensor, start_basis: Tensor) -> tuple[Factors, Ten
     right = unit.T @ left
     # The orthonormal basis spans the same space as M^T P, so the next P is the same.
     return Factors(left.reshape(-1), scale * right.reshape(-1)), _orthonormalize(right)
-
-
-def _reconstruct_layer(message: Factors | Dense, rank: int) -> Tensor:
-    """Return one layer as a flat tensor: the product of its factors, or its uncompressed values."""
-    if isinstance(message, Dense):
-        return message.values
-    left, right = (factor.reshape(-1, rank) for factor in message)
-    return (left @ right.T).reshape(-1)
 
 
 def _orthonormalize(columns: Tensor) -> Tensor:

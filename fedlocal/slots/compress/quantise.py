@@ -51,7 +51,6 @@ class QSGD(Compressor):
     levels: int = 16
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless levels is a whole number >= 1."""
         if self.levels != int(self.levels) or self.levels < 1:
             raise ValueError(
                 f"levels must be a whole number >= 1, got {self.levels};"
@@ -78,15 +77,15 @@ class QSGD(Compressor):
     def _encode_levels(self, v: Tensor, noise: Tensor, norm: Tensor) -> Tensor:
         """Encode each value as twice its randomly rounded level, plus 1 if negative."""
         # At most s, as the norm is never below max |v_i|; a larger level would not fit its bits.
-        exact = self.levels * (v.abs() / to_safe_divisor(norm))
+        exact = self.levels * (v.abs() / _to_safe_divisor(norm))
         level = torch.floor(exact)
         code = level.to(self._integer_dtype) + (noise < exact - level)
-        return (2 * code + (v < 0)).to(choose_integer_dtype(1 + self.levels.bit_length()))
+        return (2 * code + (v < 0)).to(_choose_integer_dtype(1 + self.levels.bit_length()))
 
     def _decode_levels(self, codes: Tensor, scale: Tensor) -> Tensor:
         """Decode levels and signs to floating-point values."""
         codes = codes.to(self._integer_dtype)
-        return scale / self.levels * apply_signs((codes >> 1).to(scale.dtype), codes)
+        return scale / self.levels * _apply_signs((codes >> 1).to(scale.dtype), codes)
 
     @property
     def _integer_dtype(self) -> torch.dtype:
@@ -118,7 +117,6 @@ class TernGrad(Compressor):
     batched_fields: ClassVar[tuple[str, ...]] = ("clip",)
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless clip is positive or None."""
         if self.clip is not None:
             check_number(
                 "clip", self.clip, "; the paper uses 2.5, null (None) disables it", above=0
@@ -143,6 +141,19 @@ class TernGrad(Compressor):
 
     def layout(self, size: int) -> QuantizedMessage:
         return QuantizedMessage(Field(1), Field(size, 2, 3))  # type: ignore[arg-type]
+
+
+def _encode_ternary(v: Tensor, noise: Tensor, scale: Tensor) -> Tensor:
+    """Round v / scale at random to 0, +1 or -1, and encode these values as 0, 1 and 2."""
+    # The scale is the largest |v_i|, or the clipping bound.
+    kept = noise < torch.minimum(v.abs(), scale) / _to_safe_divisor(scale)
+    return kept.to(torch.uint8) * ((v < 0).to(torch.uint8) + 1)
+
+
+def _decode_ternary(codes: Tensor, scale: Tensor) -> Tensor:
+    """Decode the codes 0, 1 and 2 to 0, +scale and -scale."""
+    codes = codes.int()
+    return scale * ((codes & 1) - (codes >> 1)).to(scale.dtype)
 
 
 @dataclass(frozen=True)
@@ -184,75 +195,19 @@ class ScaledSign(Compressor):
         return QuantizedMessage(Field(1), Field(size, 1))  # type: ignore[arg-type]
 
 
-def _encode_ternary(v: Tensor, noise: Tensor, scale: Tensor) -> Tensor:
-    """Round v / scale at random to 0, +1 or -1, and encode these values as 0, 1 and 2.
-
-    `noise` holds one uniform random number in [0, 1) per entry, which decides the rounding.
-    """
-    # The scale is the largest |v_i|, or the clipping bound.
-    kept = noise < torch.minimum(v.abs(), scale) / to_safe_divisor(scale)
-    return kept.to(choose_integer_dtype(2)) * ((v < 0).to(choose_integer_dtype(2)) + 1)
-
-
-def _decode_ternary(codes: Tensor, scale: Tensor) -> Tensor:
-    """Decode the codes 0, 1 and 2 to 0, +scale and -scale."""
-    codes = codes.int()
-    return scale * ((codes & 1) - (codes >> 1)).to(scale.dtype)
-
-
 def _encode_signs(v: Tensor) -> Tensor:
     """Encode negative values as 1, and all others as 0."""
-    return (v < 0).to(choose_integer_dtype(1))
+    return (v < 0).to(torch.uint8)
 
 
 def _encode_signs_randomizing_zeros(v: Tensor, noise: Tensor) -> Tensor:
-    """Encode negative values as 1, positive values as 0, and zeros as a random bit.
-
-    `noise` holds one uniform random number in [0, 1) per entry, which decides that bit.
-    """
-    return ((v < 0) | ((v == 0) & (noise < 0.5))).to(choose_integer_dtype(1))
+    """Encode negative values as 1, positive values as 0, and zeros as a random bit."""
+    return ((v < 0) | ((v == 0) & (noise < 0.5))).to(torch.uint8)
 
 
 def _decode_signs(codes: Tensor, scale: Tensor) -> Tensor:
     """Decode the codes 0 and 1 to +scale and -scale."""
     return scale * (1 - 2 * codes.to(scale.dtype))
-
-
-def _compute_max_abs(v: Tensor) -> Tensor:
-    """Return max |v_i| without allocating |v|."""
-    # The outer abs turns -0 into 0.
-    return torch.maximum(v.amax(), -v.amin()).abs()
-
-
-def _compute_stable_norm(v: Tensor) -> Tensor:
-    """Return the Euclidean norm without overflow or underflow."""
-    # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
-    # Never below the largest |v_i|: the scaled vector has an entry of magnitude 1.
-    largest = _compute_max_abs(v)
-    return largest * l2_norm(v / to_safe_divisor(largest))
-
-
-def to_safe_divisor(scale: Tensor) -> Tensor:
-    """Return a safe divisor: `scale` where positive, else 1, so zero vectors avoid 0 / 0."""
-    return torch.where(scale > 0, scale, 1.0)
-
-
-def choose_integer_dtype(bits: int) -> torch.dtype:
-    """Return the smallest integer dtype that holds `bits` bits.
-
-    >>> choose_integer_dtype(2), choose_integer_dtype(9)
-    (torch.uint8, torch.int16)
-    """
-    if bits <= 8:
-        return torch.uint8
-    if bits < 16:
-        return torch.int16
-    return torch.int32 if bits < 32 else torch.int64
-
-
-def apply_signs(magnitude: Tensor, codes: Tensor) -> Tensor:
-    """Return `magnitude`, negated where the sign bit (the lowest bit) of `codes` is set."""
-    return magnitude * (1 - 2 * (codes & 1)).to(magnitude.dtype)
 
 
 class Exponents(NamedTuple):
@@ -302,29 +257,22 @@ class Natural(Compressor):
 
 
 def _encode_as_powers_of_two(v: Tensor, noise: Tensor) -> Tensor:
-    """Round each value at random to a neighboring power of two, and return 9-bit integer codes.
-
-    A code's lowest bit is the sign; the others hold the exponent plus 127, or 0 for zero. `noise`
-    holds one uniform random number in [0, 1) per value, which decides the rounding.
-    """
+    """Round each value at random to a neighboring power of two; return the codes of `Exponents`."""
     magnitude = v.abs()
     # frexp: |v| = m 2^e with m in [0.5, 1), so |v| / 2^(e-1) - 1 is the share rounded up.
     mantissa, exponent = torch.frexp(magnitude)
     code = exponent + (noise < 2 * mantissa - 1) + 126
     tiny = magnitude < 2.0**-126
     code = torch.where(tiny, noise < magnitude * 2.0**126, code)
-    return (2 * torch.clamp(code, max=254) + (v < 0)).to(choose_integer_dtype(9))
+    return (2 * torch.clamp(code, max=254) + (v < 0)).to(_choose_integer_dtype(9))
 
 
 def _decode_powers_of_two(codes: Tensor, like: Tensor) -> Tensor:
-    """Decode 9-bit integer codes to signed powers of two in the dtype of `like`.
-
-    A code's lowest bit is the sign; the others hold the exponent plus 127, or 0 for zero.
-    """
+    """Decode the codes of `Exponents` to signed powers of two in the dtype of `like`."""
     codes = codes.int()
     code = codes >> 1
     power = torch.exp2(code.to(like.dtype) - 127)
-    return apply_signs(torch.where(code == 0, 0.0, power), codes)
+    return _apply_signs(torch.where(code == 0, 0.0, power), codes)
 
 
 class BinnedMessage(NamedTuple):
@@ -363,7 +311,6 @@ class BinMeans(Compressor):
     sigmas: float = 6.0
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless bits is one of 2 to 8, and sigmas is positive."""
         check_integer("bits", self.bits, 2, "; for one bit use the compressor sign")
         if self.bits > 8:
             raise ValueError(f"bits must be at most 8, got {self.bits}; bf16 and fp16 use 16")
@@ -372,15 +319,16 @@ class BinMeans(Compressor):
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[BinnedMessage, Tree]:
         bins = 2**self.bits
         # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
-        largest = to_safe_divisor(v.abs().amax())
+        largest = _to_safe_divisor(v.abs().amax())
         unit = v / largest
         offset = unit.mean() - unit
         width = self.sigmas / bins * l2_norm(offset) / sqrt(max(1, v.shape[0] - 1))
         # A non-finite value propagates to the mean of its bin.
-        codes = (
-            (offset / to_safe_divisor(width) + bins // 2).round().nan_to_num(0.0).clamp(0, bins - 1)
-        )
-        means = torch.stack([_compute_masked_mean(unit, codes == code) for code in range(bins)])
+        positions = offset / _to_safe_divisor(width) + bins // 2
+        codes = positions.round().nan_to_num(0.0).clamp(0, bins - 1)
+        # Avoid scatter_add, whose running sum loses precision on long vectors.
+        masks = (codes == code for code in range(bins))
+        means = torch.stack([torch.where(m, unit, 0.0).sum() / m.sum().clamp(min=1) for m in masks])
         return BinnedMessage(largest * means, codes.to(torch.uint8)), state
 
     def decode(self, message: BinnedMessage, noise: Tensor, size: int) -> Tensor:
@@ -388,12 +336,6 @@ class BinMeans(Compressor):
 
     def layout(self, size: int) -> BinnedMessage:
         return BinnedMessage(Field(2**self.bits), Field(size, self.bits))  # type: ignore[arg-type]
-
-
-def _compute_masked_mean(v: Tensor, mask: Tensor) -> Tensor:
-    """Return the mean of the entries of v in the mask `mask`, or 0 if there are none."""
-    # Avoid scatter_add, whose running sum loses precision on long vectors.
-    return torch.where(mask, v, 0.0).sum() / mask.sum().clamp(min=1)
 
 
 class FloatFormat(NamedTuple):
@@ -424,19 +366,18 @@ class FloatFormat(NamedTuple):
         index = (exponent - self.min_exponent) * 2**self.mantissa_bits + digits.int()
         if self.max_value is None:
             index = torch.where(v.isnan(), self.max_index + 2, index.clamp(max=self.max_index + 1))
-        return (2 * index + (v < 0)).to(choose_integer_dtype(self.bits))
+        return (2 * index + (v < 0)).to(_choose_integer_dtype(self.bits))
 
     def decode(self, codes: Tensor, like: Tensor) -> Tensor:
         """Decode the integer codes [P] to numbers in the dtype of `like` [1]."""
         codes = codes.int()
         index = codes >> 1
         exponent_offset = ((index >> self.mantissa_bits) - 1).clamp(min=0)
-        digits = (index - exponent_offset * 2**self.mantissa_bits).to(
-            like.dtype
-        ) / 2**self.mantissa_bits
+        steps = 2**self.mantissa_bits
+        digits = (index - exponent_offset * steps).to(like.dtype) / steps
         magnitude = digits * torch.exp2((exponent_offset + self.min_exponent).to(like.dtype))
         magnitude = torch.where(index > self.max_index, torch.inf, magnitude)
-        return apply_signs(torch.where(index > self.max_index + 1, torch.nan, magnitude), codes)
+        return _apply_signs(torch.where(index > self.max_index + 1, torch.nan, magnitude), codes)
 
 
 FORMATS = {
@@ -472,7 +413,6 @@ class Cast(Compressor):
     block: int = 256
 
     def __post_init__(self) -> None:
-        """Raise ValueError for an unknown format, or unless block is a whole number >= 1."""
         if self.format not in FORMATS:
             raise ValueError(f"format must be one of {', '.join(FORMATS)}, got {self.format!r}")
         check_integer("block", self.block, 1, "; 256 scalars share a scale by default")
@@ -485,11 +425,8 @@ class Cast(Compressor):
         blocks = self._split_into_blocks(v)
         # A non-finite value propagates to the scale of its block.
         scale = blocks.abs().amax(1, keepdim=True) / form.max_value
-        scaled = (
-            (blocks / to_safe_divisor(scale))
-            .clamp(-form.max_value, form.max_value)
-            .flatten()[:size]
-        )
+        clamped = (blocks / _to_safe_divisor(scale)).clamp(-form.max_value, form.max_value)
+        scaled = clamped.flatten()[:size]
         return QuantizedMessage(scale.flatten(), apply_in_blocks(form.encode, scaled)), state
 
     def decode(self, message: QuantizedMessage, noise: Tensor, size: int) -> Tensor:
@@ -511,3 +448,40 @@ class Cast(Compressor):
         """Pad v [P] with zeros and reshape it to one row per block."""
         width = min(self.block, v.shape[0])
         return pad(v, (0, -v.shape[0] % width)).reshape(-1, width)
+
+
+def _compute_max_abs(v: Tensor) -> Tensor:
+    """Return max |v_i| without allocating |v|."""
+    # The outer abs turns -0 into 0.
+    return torch.maximum(v.amax(), -v.amin()).abs()
+
+
+def _compute_stable_norm(v: Tensor) -> Tensor:
+    """Return the Euclidean norm without overflow or underflow."""
+    # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
+    # Never below the largest |v_i|: the scaled vector has an entry of magnitude 1.
+    largest = _compute_max_abs(v)
+    return largest * l2_norm(v / _to_safe_divisor(largest))
+
+
+def _to_safe_divisor(scale: Tensor) -> Tensor:
+    """Return a safe divisor: `scale` where positive, else 1, so zero vectors avoid 0 / 0."""
+    return torch.where(scale > 0, scale, 1.0)
+
+
+def _choose_integer_dtype(bits: int) -> torch.dtype:
+    """Return the smallest integer dtype that holds `bits` bits.
+
+    >>> _choose_integer_dtype(2), _choose_integer_dtype(9)
+    (torch.uint8, torch.int16)
+    """
+    if bits <= 8:
+        return torch.uint8
+    if bits < 16:
+        return torch.int16
+    return torch.int32 if bits < 32 else torch.int64
+
+
+def _apply_signs(magnitude: Tensor, codes: Tensor) -> Tensor:
+    """Return `magnitude`, negated where the sign bit (the lowest bit) of `codes` is set."""
+    return magnitude * (1 - 2 * (codes & 1)).to(magnitude.dtype)

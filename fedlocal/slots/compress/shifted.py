@@ -59,7 +59,6 @@ class Shifted(CompressorWrapper):
     rate: float | None = None
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless `rate` is in (0, 1] and the compressor has no error feedback."""
         check_optional_fraction("alpha", self.rate)
         if has_error_feedback(self.compressor):
             raise ValueError(
@@ -175,11 +174,8 @@ def apply_compressed_broadcast(
 ) -> Tree:
     """Apply a compressed broadcast to a client's copy of the global model; return the new copy.
 
-    Args:
-        downlink: The compressor that encoded the message.
-        downlink_state: The model [P], or a `ReceiverState` if `downlink` is a `ShiftedBroadcast`.
-        message: The encoded change.
-        noise: The uniform random numbers with which the message was encoded.
+    `downlink_state` is the model [P], or a `ReceiverState` if `downlink` is a `ShiftedBroadcast`.
+    `noise` holds the uniform random numbers with which the message was encoded.
     """
     size = len(get_model_from_downlink_state(downlink_state))
     decoded = downlink.decode(message, noise, size)
@@ -213,11 +209,7 @@ def strip_error_feedback(compressor: Compressor) -> Compressor:
 
 
 def unwrap_and_require_unbiased(strategy_name: str, compressor: Compressor) -> Compressor:
-    """Check that a compressor is unbiased, and return it without an outer `ErrorFeedback`.
-
-    Raises:
-        ValueError: The unwrapped compressor is biased. The message names `strategy_name`.
-    """
+    """Return a compressor without an outer `ErrorFeedback`; raise ValueError if it is biased."""
     stripped = strip_error_feedback(compressor)
     if not _is_unbiased(stripped):
         raise ValueError(
@@ -280,11 +272,8 @@ class Steered(Shifted):
 def bind_uplink_control(uplink: Compressor, control: Tree) -> Compressor:
     """Return a copy of a `Steered` compressor that holds the value the server broadcast for it.
 
-    Args:
-        uplink: The compressor of uploads. It is returned unchanged unless it is `Steered`, that is,
-            unless its encoding depends on a value from the server.
-        control: What the server broadcast for the gradient correction in this round. The value is
-            taken from the `UplinkControl` in it.
+    The value is that of the `UplinkControl` in `control`, the round's broadcast for the gradient
+    correction. Any other compressor is returned unchanged.
 
     Raises:
         ValueError: The compressor needs an `UplinkControl`, and `control` contains none.
@@ -349,11 +338,7 @@ class WholeFirstBroadcast(ShiftedBroadcast):
 
 
 def is_first_uncompressed(first_message_mode: str) -> bool:
-    """Return whether a strategy's option asks to send the first model update uncompressed.
-
-    Raises:
-        ValueError: The option is neither "whole" (uncompressed) nor "compressed".
-    """
+    """Return whether a strategy's option asks to send the first model update uncompressed."""
     if first_message_mode not in ("compressed", "whole"):
         raise ValueError(f"first_message must be compressed or whole, got {first_message_mode!r}")
     return first_message_mode == "whole"

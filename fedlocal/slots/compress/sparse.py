@@ -34,7 +34,6 @@ class Sparsifier(Compressor):
     ratio: float = 0.01
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless 0 < ratio <= 1."""
         check_number("ratio", self.ratio)
         if not 0 < self.ratio <= 1:
             raise ValueError(
@@ -81,7 +80,7 @@ class TopK(Sparsifier):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Sparse, Tree]:
         k = self.kept(v.shape[0])
-        return select_top_k_by_scores(v, compute_tie_broken_scores(v, k), k), state
+        return _select_top_k_by_scores(v, compute_tie_broken_scores(v, k), k), state
 
     def decode(self, message: Sparse, noise: Tensor, size: int) -> Tensor:
         zeros = message.values.new_zeros(size)
@@ -149,20 +148,76 @@ class RandomK(Sparsifier):
         return torch.argsort(noise, stable=True)[: self.kept(size)]
 
 
-def select_top_k_by_scores(v: Tensor, scores: Tensor, k: int) -> Sparse:
+class SparseCodes(NamedTuple):
+    """A message of `QuantisedTopK`: a vector's k largest entries, quantized, and their indices.
+
+    Attributes:
+        codes: The quantizer's message for the kept values.
+        indices: Positions of the kept values, int64 [k].
+    """
+
+    codes: Tree
+    indices: Tensor
+
+
+@accept_american_field_names
+@dataclass(frozen=True)
+class QuantisedTopK(Compressor):
+    """Top-k sparsification, then quantization of the kept values: QTop_k of Qsparse-local-SGD.
+
+    If the quantizer is unbiased, with relative variance omega_k on k values, the values are scaled
+    by 1 / (1 + omega_k). This makes the result contractive with delta = k / (P (1 + omega_k)).
+
+    Reference: Basu et al. Qsparse-local-SGD. 2019. https://arxiv.org/abs/1906.02367
+
+    Attributes:
+        sparsifier: Top-k compressor that selects the coordinates.
+        quantiser: Compressor of the k kept values.
+    """
+
+    sparsifier: TopK
+    quantiser: Compressor
+
+    @property
+    def lossless(self) -> bool:
+        """Whether both parts are lossless."""
+        return self.sparsifier.lossless and self.quantiser.lossless
+
+    def noise_size(self, size: int) -> int:
+        return self.quantiser.noise_size(self.sparsifier.kept(size))
+
+    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[SparseCodes, Tree]:
+        if type(self.sparsifier) is TopK and self.noise_size(len(v)):
+            # The order of the kept values decides which noise each of them gets.
+            sparse = _select_top_k_reproducibly(v, self.sparsifier.kept(len(v)))
+        else:
+            sparse, _ = self.sparsifier.encode(v, (), noise)
+        codes, _ = self.quantiser.encode(sparse.values, (), noise)
+        return SparseCodes(codes, sparse.indices), state
+
+    def decode(self, message: SparseCodes, noise: Tensor, size: int) -> Tensor:
+        k = self.sparsifier.kept(size)
+        values = self.quantiser.decode(message.codes, noise, k) / (1 + self.quantiser.variance(k))
+        return self.sparsifier.decode(Sparse(values, message.indices), noise, size)
+
+    def layout(self, size: int) -> SparseCodes:
+        sparse = self.sparsifier.layout(size)
+        codes = self.quantiser.layout(self.sparsifier.kept(size))
+        return SparseCodes(codes, sparse.indices)
+
+
+def _select_top_k_by_scores(v: Tensor, scores: Tensor, k: int) -> Sparse:
     """Return the values and indices of the k entries of v [P] whose `abs(scores)` is largest."""
     # For k << P, torch returns descending order; `find_top_indices` does too, and is much faster.
     # They differ only in the order of ties, which torch does not specify.
-    few = is_long_cpu_vector(v) and 64 * k <= v.shape[0]
-    indices = (
-        find_top_indices(torch.abs, scores, k)
-        if few
-        else scores.abs().topk(k, sorted=False).indices
-    )
+    if is_long_cpu_vector(v) and 64 * k <= v.shape[0]:
+        indices = find_top_indices(torch.abs, scores, k)
+    else:
+        indices = scores.abs().topk(k, sorted=False).indices
     return Sparse(v.gather(0, indices), indices)
 
 
-def select_top_k_reproducibly(v: Tensor, k: int) -> Sparse:
+def _select_top_k_reproducibly(v: Tensor, k: int) -> Sparse:
     """Return the k largest-magnitude entries of v with their indices, breaking ties reproducibly.
 
     The entries are in the order of `torch.topk(sorted=False)`, which depends on the device. For
@@ -171,7 +226,7 @@ def select_top_k_reproducibly(v: Tensor, k: int) -> Sparse:
     """
     ranked = compute_tie_broken_scores(v, k, stabilize_order=True)
     if v.is_cpu or v.dtype != torch.float64:
-        return select_top_k_by_scores(v, ranked, k)
+        return _select_top_k_by_scores(v, ranked, k)
     indices = ranked.abs().cpu().topk(k, sorted=False).indices.to(v.device)
     return Sparse(v.gather(0, indices), indices)
 
@@ -204,9 +259,8 @@ def compute_tie_broken_scores(v: Tensor, k: int, stabilize_order: bool = False) 
         bound = v.abs().topk(k, sorted=False).values.amin(-1, keepdim=True)
     is_tied = (v.abs() - bound).abs() < _TIE_TOLERANCE * bound
     tie_ranks = is_tied.cumsum(-1, dtype=v.dtype)
-    return torch.where(
-        is_tied, bound * (1 - _TIE_TOLERANCE * tie_ranks / (tie_ranks[..., -1:] + 1)), v
-    )
+    lowered = bound * (1 - _TIE_TOLERANCE * tie_ranks / (tie_ranks[..., -1:] + 1))
+    return torch.where(is_tied, lowered, v)
 
 
 def find_top_indices(key: SortKey, v: Tensor, k: int) -> Tensor:
@@ -259,7 +313,9 @@ def _find_top_in_row(key: SortKey, row: Tensor, k: int) -> NDArray[np.int64]:
     # Use at least k groups, small enough that few contain two of the top k.
     group_size = max(1, min(16, size // (2 * k)))
     width = size // group_size
-    maxima = _compute_column_maxima(key, row[: group_size * width].view(group_size, width))
+    table = row[: group_size * width].view(group_size, width)
+    blocks = table.split(max(1, BLOCK_SIZE // group_size), dim=1)
+    maxima = np.concatenate([key(block).amax(0).numpy() for block in blocks])
     # At least k scalars reach the k-th largest group maximum, all of them in these groups.
     bound = np.partition(maxima, width - k)[width - k]
     # Not >=, which would drop NaN.
@@ -271,67 +327,3 @@ def _find_top_in_row(key: SortKey, row: Tensor, k: int) -> NDArray[np.int64]:
     candidates = candidates[~(values < bound)][::-1]
     values = values[~(values < bound)][::-1]
     return candidates[np.argsort(values, kind="stable")[::-1][:k]]
-
-
-def _compute_column_maxima(key: SortKey, table: Tensor) -> NDArray[Any]:
-    """Return the maximum of each column of `key(table)`, where `key` is an elementwise function."""
-    parts = table.split(max(1, BLOCK_SIZE // len(table)), dim=1)
-    return np.concatenate([key(part).amax(0).numpy() for part in parts])
-
-
-class SparseCodes(NamedTuple):
-    """A message of `QuantisedTopK`: a vector's k largest entries, quantized, and their indices.
-
-    Attributes:
-        codes: The quantizer's message for the kept values.
-        indices: Positions of the kept values, int64 [k].
-    """
-
-    codes: Tree
-    indices: Tensor
-
-
-@accept_american_field_names
-@dataclass(frozen=True)
-class QuantisedTopK(Compressor):
-    """Top-k sparsification, then quantization of the kept values: QTop_k of Qsparse-local-SGD.
-
-    If the quantizer is unbiased, with relative variance omega_k on k values, the values are scaled
-    by 1 / (1 + omega_k). This makes the result contractive with delta = k / (P (1 + omega_k)).
-
-    Reference: Basu et al. Qsparse-local-SGD. 2019. https://arxiv.org/abs/1906.02367
-
-    Attributes:
-        sparsifier: Top-k compressor that selects the coordinates.
-        quantiser: Compressor of the k kept values.
-    """
-
-    sparsifier: TopK
-    quantiser: Compressor
-
-    @property
-    def lossless(self) -> bool:
-        """Whether both parts are lossless."""
-        return self.sparsifier.lossless and self.quantiser.lossless
-
-    def noise_size(self, size: int) -> int:
-        return self.quantiser.noise_size(self.sparsifier.kept(size))
-
-    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[SparseCodes, Tree]:
-        if type(self.sparsifier) is TopK and self.noise_size(len(v)):
-            # The order of the kept values decides which noise each of them gets.
-            sparse = select_top_k_reproducibly(v, self.sparsifier.kept(len(v)))
-        else:
-            sparse, _ = self.sparsifier.encode(v, (), noise)
-        codes, _ = self.quantiser.encode(sparse.values, (), noise)
-        return SparseCodes(codes, sparse.indices), state
-
-    def decode(self, message: SparseCodes, noise: Tensor, size: int) -> Tensor:
-        k = self.sparsifier.kept(size)
-        values = self.quantiser.decode(message.codes, noise, k) / (1 + self.quantiser.variance(k))
-        return self.sparsifier.decode(Sparse(values, message.indices), noise, size)
-
-    def layout(self, size: int) -> SparseCodes:
-        sparse = self.sparsifier.layout(size)
-        codes = self.quantiser.layout(self.sparsifier.kept(size))
-        return SparseCodes(codes, sparse.indices)

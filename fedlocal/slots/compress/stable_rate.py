@@ -9,9 +9,8 @@ is unstable if a message is much larger than the update that it stands for:
 The limits for random compressors are those of the loop's second moments under constant gradients.
 Those for top-k and low rank are empirical; tests/slots/compress/test_stable_rate.py runs the loop.
 
-Declare the compressors with which a component fails at any usual learning rate.
-
-Such a pair is computed correctly, so a run warns of it and does not refuse it.
+A component declares the compressors with which it fails at any usual learning rate, each as an
+`Instability`. Such a pair is computed correctly, so a run warns of it and does not refuse it.
 tests/contracts/test_convergence.py finds the pairs by training every strategy with every feature.
 """
 

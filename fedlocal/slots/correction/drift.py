@@ -3,12 +3,11 @@
 A strategy chooses the default rate when it is bound to a model, since only then are its uplink and
 the layers known.
 
-The server's part of a drift correction whose clients learn from a compressed broadcast.
-
-A client adds rate * (b - u_i) / S to its drift, where b is the decoded broadcast, u_i its decoded
-update, and S the round's sum of effective learning rates. If b is not the mean update u, the mean m
-of the drifts is not zero, and moves every client by S m in a round. The server computes m by the
-clients' rule, and broadcasts u - S m. So m decays, and the optimum remains the only fixed point.
+If clients learn from a compressed broadcast, the server has a part in the correction. A client adds
+rate * (b - u_i) / S to its drift, where b is the decoded broadcast, u_i its decoded update, and S
+the round's sum of effective learning rates. If b is not the mean update u, the mean m of the drifts
+is not zero, and moves every client by S m in a round. The server computes m by the clients' rule,
+and broadcasts u - S m. So m decays, and the optimum remains the only fixed point.
 """
 
 from collections.abc import Callable
@@ -49,7 +48,6 @@ class Damped(Correction, HasInstabilities):
     learns_from_broadcast: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless 0 < drift_rate <= 1."""
         if self.drift_rate is None:
             return
         check_number("drift_rate", self.drift_rate)

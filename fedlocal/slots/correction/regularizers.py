@@ -30,7 +30,6 @@ class Proximal(Correction, Elementwise):
     batched_fields: ClassVar[tuple[str, ...]] = ("mu",)
 
     def __post_init__(self) -> None:
-        """Raise ValueError if mu is negative."""
         check_number("mu", self.mu, "; the paper tries 0.001 to 1", least=0)
 
     @property
@@ -55,7 +54,6 @@ class WeightDecay(Correction, Elementwise):
     weight_decay: float
 
     def __post_init__(self) -> None:
-        """Raise ValueError if weight_decay is negative."""
         check_weight_decay(self.weight_decay)
 
     @property
@@ -87,8 +85,7 @@ class SharpnessAware(Correction):
     batched_fields: ClassVar[tuple[str, ...]] = ("rho",)
 
     def __post_init__(self) -> None:
-        """Raise ValueError if rho is negative."""
-        check_sam_radius(self.rho)
+        check_number("rho", self.rho, "; 0.05 is usual, 0 is plain SGD", least=0)
 
     @property
     def requires(self) -> frozenset[Guarantee]:
@@ -120,7 +117,6 @@ class AdaptivelySharpnessAware(SharpnessAware):
     batched_fields: ClassVar[tuple[str, ...]] = ("rho", "eta")
 
     def __post_init__(self) -> None:
-        """Raise ValueError if a number is negative."""
         super().__post_init__()
         check_number("eta", self.eta, "; the authors use 0.01 or 0.2", least=0)
 
@@ -128,24 +124,14 @@ class AdaptivelySharpnessAware(SharpnessAware):
         return replace(self, spec=spec)
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
-        scale = self._compute_scale(x)
-        grad = add_weight_decay(grad, x, view.weight_decay)
-        return compute_perturbed_gradient(
-            view, x, self.rho * scale * normalize_vector(scale * grad)
-        )
-
-    def _compute_scale(self, x: Tensor) -> Tensor:
-        """Return the perturbation's scale T, [P]: |w| + eta for weights, and 1 otherwise."""
         assert self.spec is not None  # a run binds its strategy
         layers = zip(self.spec.names, torch.split(x, list(self.spec.sizes)), strict=True)
-        return torch.cat(
+        scale = torch.cat(
             [w.abs() + self.eta if "weight" in name else torch.ones_like(w) for name, w in layers]
         )
-
-
-def check_sam_radius(rho: float) -> None:
-    """Raise ValueError if rho, the radius of SAM's perturbation, is negative."""
-    check_number("rho", rho, "; 0.05 is usual, 0 is plain SGD", least=0)
+        grad = add_weight_decay(grad, x, view.weight_decay)
+        perturbation = self.rho * scale * normalize_vector(scale * grad)
+        return compute_perturbed_gradient(view, x, perturbation)
 
 
 def compute_perturbed_gradient(view: View, x: Tensor, perturbation: Tensor) -> Tensor:

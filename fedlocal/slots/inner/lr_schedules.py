@@ -33,7 +33,6 @@ class StepRate(Rate):
     batched_fields: ClassVar[tuple[str, ...]] = ("lr",)
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         check_lr(self.lr)
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
@@ -66,7 +65,6 @@ class ExponentialRate(Rate):
     batched_fields: ClassVar[tuple[str, ...]] = ("lr", "factor")
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         check_lr(self.lr)
         check_number("factor", self.factor)
         if not 0 < self.factor <= 1:
@@ -106,7 +104,6 @@ class CosineRate(Rate):
     batched_fields: ClassVar[tuple[str, ...]] = ("lr", "last")
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         _check_decay_schedule(self, "cosine")
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
@@ -137,7 +134,6 @@ class LinearRate(Rate):
     batched_fields: ClassVar[tuple[str, ...]] = ("lr", "last")
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         _check_decay_schedule(self, "linear decay")
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
@@ -224,18 +220,13 @@ def _check_decay_schedule(schedule: CosineRate | LinearRate, name: str) -> None:
 def _compute_lr_decay_fractions(
     schedule: CosineRate | LinearRate, round_index: int, steps_before_round: int, num_steps: int
 ) -> NDArray[np.float64]:
-    """Return the completed fraction of a learning rate decay, in [0, 1), at each step of a round.
-
-    The round has `num_steps` local steps, and `steps_before_round` local steps were taken before
-    it.
-    """
+    """Return the completed fraction of a decay, in [0, 1), at each step of a round."""
     rounds_per_step = 1 if schedule.by_round else 1 / num_steps
     step_indices = _list_schedule_step_offsets(num_steps, schedule.by_round)
     elapsed_rounds = round_index + rounds_per_step * step_indices
     # Estimate the rounds of the first `after` steps from the mean period; exact when they end.
-    delay_rounds = (
-        schedule.after * elapsed_rounds / np.maximum(steps_before_round + step_indices, 1)
-    )
+    elapsed_steps = np.maximum(steps_before_round + step_indices, 1)
+    delay_rounds = schedule.after * elapsed_rounds / elapsed_steps
     # Stops before the end, where the learning rate may be zero.
     capped_rounds = np.minimum(elapsed_rounds, schedule.rounds - rounds_per_step)
     decay_rounds = np.maximum(capped_rounds - delay_rounds, 0)
@@ -260,7 +251,6 @@ class InverseTimeRate(Rate):
     batched_fields: ClassVar[tuple[str, ...]] = ("lr", "shift")
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         check_lr(self.lr)
         check_number("shift", self.shift, above=0)
 
@@ -312,7 +302,6 @@ class WarmupRate(Rate):
     batched_fields: ClassVar[tuple[str, ...]] = ("first",)
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         check_number("steps of the warm-up", self.steps, least=1)
         check_number("first", self.first)
         if not 0 <= self.first <= 1:
@@ -326,9 +315,5 @@ class WarmupRate(Rate):
 
 
 def _list_schedule_step_offsets(num_steps: int, constant_within_round: bool) -> NDArray[np.float64]:
-    """Return the step offsets 0, ..., steps - 1 at which a schedule is evaluated within a round.
-
-    With `constant_within_round` all offsets are 0, which keeps the learning rate constant during
-    the round.
-    """
+    """Return the offsets within a round at which a schedule is evaluated: 0, 1, ..., or all 0."""
     return np.zeros(num_steps) if constant_within_round else np.arange(num_steps, dtype=np.float64)

@@ -54,7 +54,6 @@ class Momentum(SGD, MatchesTorchOptimizer):
     nesterov: bool = False
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         super().__post_init__()
         check_momentum("momentum", self.momentum)
 
@@ -79,68 +78,6 @@ class Momentum(SGD, MatchesTorchOptimizer):
         velocity = torch.add(grad, state.velocity, alpha=self.momentum)
         update = torch.add(grad, velocity, alpha=self.momentum) if self.nesterov else velocity
         return descend(x, update, lr), MomentumState(velocity)
-
-
-def sgd(
-    lr: float | Rate,
-    buffers: Buffers = "keep",
-    momentum: float = 0.0,
-    nesterov: bool = False,
-    weight_decay: float = 0.0,
-) -> Buffered:
-    """Return SGD with these options: `SGD` without momentum, else `Momentum`.
-
-    `Momentum(momentum=0)` takes the same steps, but a third more time per round and one more vector
-    per client.
-
-    Args:
-        lr: Learning rate, a number or a schedule.
-        buffers: What happens to the momentum between rounds: "keep" leaves it on the client,
-            "reset" sets it to zero, and "average" averages it with the model.
-        momentum: Momentum factor, in [0, 1).
-        nesterov: Whether to use Nesterov momentum.
-        weight_decay: Factor of the L2 term that is added to every gradient.
-    """
-    check_momentum("momentum", momentum)
-    check_nesterov("momentum of local steps", momentum, nesterov)
-    if momentum == 0:
-        return SGD(lr, buffers, weight_decay)
-    return Momentum(lr, buffers, weight_decay, momentum, nesterov)
-
-
-def reject_unsupported_options(method: str, reason: str, **options: float) -> None:
-    """Raise ValueError, with the reason, if an option is set that the strategy does not take.
-
-    Args:
-        method: Name of the strategy, for the error message.
-        reason: Why the strategy does not support the options.
-        **options: The unsupported options; each must be 0 or False.
-    """
-    for name, value in options.items():
-        if value:
-            raise ValueError(f"{method} takes no {name}, got {value}: {reason}")
-
-
-def check_momentum(name: str, value: float) -> None:
-    """Raise ValueError unless 0 <= value < 1."""
-    check_number(name, value)
-    if not 0 <= value < 1:
-        raise ValueError(f"{name} must be in [0, 1), got {value}")
-
-
-def check_nesterov(name: str, momentum: float, nesterov: object) -> None:
-    """Raise ValueError unless nesterov is a bool; warn if it is set with a momentum of 0.
-
-    `name` is what the warning calls the momentum setting.
-    """
-    if not isinstance(nesterov, bool):
-        raise ValueError(f"nesterov must be True or False, got {nesterov!r}")
-    if nesterov and momentum == 0:
-        warn(
-            f"nesterov=True changes nothing, as the {name} is 0; give a momentum, for example 0.9,"
-            " or leave nesterov out",
-            stacklevel=4,
-        )
 
 
 @dataclass(frozen=True)
@@ -173,7 +110,6 @@ class LARS(Buffered):
     batched_fields: ClassVar[tuple[str, ...]] = ("lr", "trust", "momentum", "weight_decay", "eps")
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         super().__post_init__()
         check_momentum("momentum", self.momentum)
         check_weight_decay(self.weight_decay)
@@ -202,3 +138,62 @@ class LARS(Buffered):
         ratio = self.trust * weight_norm / (grad_norm + self.weight_decay * weight_norm + self.eps)
         # A mask and not a branch, since under vmap there is one pair of norms per client.
         return torch.where(weight_norm * grad_norm > 0, ratio, 1.0) * (g + self.weight_decay * w)
+
+
+def sgd(
+    lr: float | Rate,
+    buffers: Buffers = "keep",
+    momentum: float = 0.0,
+    nesterov: bool = False,
+    weight_decay: float = 0.0,
+) -> Buffered:
+    """Return SGD with these options: `SGD` without momentum, else `Momentum`.
+
+    `Momentum(momentum=0)` takes the same steps, but a third more time per round and one more vector
+    per client.
+
+    Args:
+        lr: Learning rate, a number or a schedule.
+        buffers: What happens to the momentum between rounds: "keep" leaves it on the client,
+            "reset" sets it to zero, and "average" averages it with the model.
+        momentum: Momentum factor, in [0, 1).
+        nesterov: Whether to use Nesterov momentum.
+        weight_decay: Factor of the L2 term that is added to every gradient.
+    """
+    check_momentum("momentum", momentum)
+    check_nesterov("momentum of local steps", momentum, nesterov)
+    if momentum == 0:
+        return SGD(lr, buffers, weight_decay)
+    return Momentum(lr, buffers, weight_decay, momentum, nesterov)
+
+
+def reject_unsupported_options(method: str, reason: str, **options: float) -> None:
+    """Raise ValueError, with the reason, if an option is set that the strategy does not take.
+
+    Each of the `options` must be 0 or False.
+    """
+    for name, value in options.items():
+        if value:
+            raise ValueError(f"{method} takes no {name}, got {value}: {reason}")
+
+
+def check_momentum(name: str, value: float) -> None:
+    """Raise ValueError unless 0 <= value < 1."""
+    check_number(name, value)
+    if not 0 <= value < 1:
+        raise ValueError(f"{name} must be in [0, 1), got {value}")
+
+
+def check_nesterov(name: str, momentum: float, nesterov: object) -> None:
+    """Raise ValueError unless nesterov is a bool; warn if it is set with a momentum of 0.
+
+    `name` is what the warning calls the momentum setting.
+    """
+    if not isinstance(nesterov, bool):
+        raise ValueError(f"nesterov must be True or False, got {nesterov!r}")
+    if nesterov and momentum == 0:
+        warn(
+            f"nesterov=True changes nothing, as the {name} is 0; give a momentum, for example 0.9,"
+            " or leave nesterov out",
+            stacklevel=4,
+        )

@@ -120,7 +120,6 @@ class WeightedIterate(OptimizerWrapper):
     batched_fields: ClassVar[tuple[str, ...]] = ("shift",)
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless shift is finite and >= 0."""
         advice = "; the theorem requires a shift above 16 kappa and above the period"
         check_number("average_shift", self.shift, advice, least=0)
 
@@ -246,11 +245,9 @@ def get_optimizer_sync_intervals(optimizer: InnerOptimiser) -> tuple[int, ...]:
     """
     if isinstance(optimizer, Desynced):
         return optimizer.every
-    return (
-        get_optimizer_sync_intervals(optimizer.inner)
-        if isinstance(optimizer, OptimizerWrapper)
-        else ()
-    )
+    if isinstance(optimizer, OptimizerWrapper):
+        return get_optimizer_sync_intervals(optimizer.inner)
+    return ()
 
 
 def _pack_if_due(due: Tensor, tensor: Tensor) -> OptionalField:

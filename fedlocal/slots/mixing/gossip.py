@@ -9,12 +9,10 @@ needed.
     Koloskova, Lin, Stich, Jaggi. Decentralized Deep Learning with Arbitrary Communication
     Compression. ICLR 2020. https://arxiv.org/abs/1907.09356
 
-The gossip step size under compression.
-
-With exact messages a step of 1 mixes fully. With compressed messages the public copies lag behind
+With exact messages a gossip step of 1 mixes fully. With compressed ones the copies lag behind
 the models, and a step that is too large diverges. The theorems give steps that always converge.
 
-Cooperative SGD: mixing of models by a matrix, with optional auxiliary nodes.
+Cooperative SGD mixes the models by a matrix, with optional auxiliary nodes.
 
     Wang, Joshi. Cooperative SGD: A Unified Framework for the Design and Analysis of
     Local-Update SGD Algorithms. JMLR 2021. https://arxiv.org/abs/1808.07576
@@ -54,9 +52,7 @@ if TYPE_CHECKING:
 
 
 Order = Literal["compress_first", "mix_first"]
-
 GossipStep = float | Literal["theory"]
-
 CombineOrder = Literal["adapt_then_combine", "combine_then_adapt"]
 
 
@@ -106,7 +102,6 @@ class CompressedGossip(OwnModels, SendsStartModel):
     batched_fields: ClassVar[tuple[str, ...]] = ("step",)
 
     def __post_init__(self) -> None:
-        """Raise ValueError for an unknown order or a step outside (0, 1]."""
         if self.order not in get_args(Order):
             raise ValueError(f"order must be compress_first or mix_first, got {self.order!r}")
         if isinstance(self.step, str) or not (
@@ -172,9 +167,12 @@ class CompressedGossip(OwnModels, SendsStartModel):
 
     def _compute_gamma(self, num_clients: int) -> float:
         """Return the gossip step gamma, computing it from the graph for a `SafeStep`."""
-        if isinstance(self.step, SafeStep):
-            return self.step.compute_step_for_graph(self.graph, num_clients)
-        return self.step
+        step = self.step
+        if not isinstance(step, SafeStep):
+            return step
+        gap = spectral_gap(self.graph, num_clients)
+        spread = compute_laplacian_norm(self.graph, num_clients)
+        return step.compute_step(gap, spread, contraction(step.compressor, step.size))
 
 
 def resolve_gossip_step_size(
@@ -228,12 +226,6 @@ class SafeStep(ABC):
     def bind(self, spec: ParamSpec) -> Self:
         """Return the rule for a model with these layers."""
         return replace(self, compressor=self.compressor.bind(spec), size=spec.size)
-
-    def compute_step_for_graph(self, graph: Graph, num_clients: int) -> float:
-        """Return the gossip step size gamma for `num_clients` clients on `graph`."""
-        gap = spectral_gap(graph, num_clients)
-        beta = compute_laplacian_norm(graph, num_clients)
-        return self.compute_step(gap, beta, contraction(self.compressor, self.size))
 
     @staticmethod
     @abstractmethod
@@ -308,7 +300,6 @@ class Cooperative(OwnModels, Elementwise):
     order: CombineOrder = "adapt_then_combine"
 
     def __post_init__(self) -> None:
-        """Raise ValueError for an unknown order or a negative number of auxiliary variables."""
         if self.order not in get_args(CombineOrder):
             raise ValueError(
                 f"order must be {' or '.join(get_args(CombineOrder))}, got {self.order!r}"
@@ -359,10 +350,7 @@ class Cooperative(OwnModels, Elementwise):
 
 
 def _stack_node_models(client_models: Tensor, state: AuxiliaryModels) -> Tensor:
-    """Return the K clients' models followed by the server's v auxiliary models, [K + v, P].
-
-    Without auxiliary models, `client_models` itself is returned.
-    """
+    """Return the K clients' models followed by the server's v auxiliary models, [K + v, P]."""
     return torch.cat([client_models, state.models]) if len(state.models) else client_models
 
 

@@ -1,12 +1,9 @@
 """Base classes of gossip rules whose nodes keep states, compute messages or learn controls.
 
-The server half computes the rule for all nodes at once, from the exact changes of their local
-steps. The ledger counts what the nodes would send each other.
-
-Base class of gossip rules whose clients compute their own messages.
-
-Under `OnGraph` the server computes a rule from exact updates. Here each client keeps its model and
-uploads only the message for its neighbors, and the server returns a combination of their messages.
+Under `OnGraph` the server computes a rule for all nodes at once, from the exact changes of their
+local steps, and the ledger counts what the nodes would send each other. Under `OnClients` each
+client keeps its model and uploads only the message for its neighbors, and the server returns a
+combination of their messages.
 """
 
 from abc import abstractmethod
@@ -93,10 +90,7 @@ class EncodedOnGraph(OnGraph, EncodesMessages):
 
 
 def check_static_graph(graph: Graph, num_clients: int, strategy_name: str) -> None:
-    """Raise ValueError if the communication graph changes from round to round.
-
-    `strategy_name` is the name of the algorithm that needs a static graph, for the error message.
-    """
+    """Raise ValueError if the communication graph changes from round to round."""
     if graph.rounds(num_clients) > 1:
         raise ValueError(
             f"graph={graph} changes from round to round, and {strategy_name} builds on the"
@@ -124,12 +118,8 @@ def check_gossip_step(step_size: float) -> None:
 def draw_shared_uniforms(shape: tuple[int, ...], round_info: Round, like: Tensor) -> Tensor:
     """Draw uniform random numbers in [0, 1) that all gossip nodes can reproduce in this round.
 
-    Randomized compression uses them, so that the numbers need not be sent.
-
-    Args:
-        shape: Shape of the result.
-        round_info: The current round, whose seed and index determine the numbers.
-        like: A tensor with the dtype and device of the result.
+    Randomized compression uses them, so that the numbers need not be sent. They have the dtype and
+    device of `like`.
     """
     dtype = np.float64 if like.dtype == torch.float64 else np.float32
     rng = create_generator(
@@ -195,11 +185,8 @@ def maybe_move_gossip_to_clients(
 ) -> Strategy:
     """Return a strategy whose gossip algorithm runs on the clients or on the server, as asked.
 
-    Args:
-        strategy: A strategy in which the server computes the gossip step for all clients.
-        client_class: The class that implements the same gossip algorithm on the clients.
-        on_clients: True replaces the strategy's `mixing` and `uplink` with the client-side
-            implementation. False returns the strategy unchanged.
+    With `on_clients`, the strategy's `mixing` and `uplink` are replaced by those of `client_class`,
+    which implements the same algorithm. Otherwise the strategy is returned unchanged.
     """
     if not isinstance(on_clients, bool):
         raise ValueError(f"on_clients must be true or false, got {on_clients!r}")
@@ -242,15 +229,9 @@ def map_control_variates(
 ) -> Tree:
     """Map one function over the client-specific control variates, and another over the rest.
 
-    Args:
-        per_client_fn: Function for the tensors that are wrapped in `PerClient`. It receives the
-            tensor of `control` and the matching tensor of each tree in `rest`.
-        control: The tree of tensors that the server sends for the clients' gradient correction.
-        *rest: Further trees with the same structure.
-        shared_fn: Function for the other tensors of `control`, which all clients share.
-
-    Returns:
-        The functions' results, in a tree with the structure of `control`.
+    `control` is the tree that the server sends for the gradient correction, and `rest` has further
+    trees of its structure. `per_client_fn` receives each tensor that is wrapped in `PerClient`,
+    with the matching tensors of `rest`. `shared_fn` receives only the other tensors of `control`.
     """
     if isinstance(control, PerClient):
         return tree_map(per_client_fn, control, *rest)
@@ -266,13 +247,8 @@ def map_control_variates(
 def expand_per_client_controls(control: Tree, server_models: Tensor, num_clients: int) -> Tree:
     """Return the control variates with each `PerClient` tensor repeated once for every client.
 
-    Args:
-        control: The tree of tensors that one client needs for its gradient correction.
-        server_models: The models that the server holds: one row in total, or one row per client.
-        num_clients: Size of the new first dimension of each `PerClient` tensor.
-
-    Raises:
-        ValueError: There are `PerClient` tensors, but the server has no separate model per client.
+    `control` is the tree of one client. `server_models` has one row in total, or one per client,
+    as `PerClient` tensors require.
     """
     if has_per_client_control(control) and len(server_models) != num_clients:
         raise ValueError(

@@ -57,7 +57,6 @@ class PartialMean(WeightedMean, KeepsLocalModel, HasInstabilities):
     evaluates_anchor: bool = True
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a number outside its range."""
         super().__post_init__()
         check_number("mix", self.kept)
         if not 0 <= self.kept <= 1:
@@ -86,17 +85,7 @@ class PartialMean(WeightedMean, KeepsLocalModel, HasInstabilities):
     def remember(
         self, x: Tensor, held: Tensor, uplink: Compressor, noise: Tensor
     ) -> PartialClientState:
-        """Return the client's state after a round; this method is called instead of `end`.
-
-        Args:
-            x: The client's model after its last step, [P].
-            held: The global model that the client last received, [P].
-            uplink: The strategy's uplink compressor.
-            noise: The uplink's random input, which identifies the round's selected parameters.
-
-        Raises:
-            ValueError: The uplink does not use this aggregation rule's mask.
-        """
+        """Raise ValueError unless the uplink sends this rule's mask, which its noise identifies."""
         if not isinstance(uplink, Masked) or uplink.mask != self.mask:
             raise ValueError(
                 f"uplink={uplink} does not send {self.mask}, which this method averages; give the"

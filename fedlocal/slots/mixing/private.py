@@ -80,11 +80,11 @@ class PrivateMean(Screening, ReadsClippedSum):
 
     def screen_info(self, info: Round) -> Round:
         # No other component needs the key.
-        is_secret = isinstance(info.seed, SecretKey)
+        seed = info.seed
+        if isinstance(seed, SecretKey):
+            seed = int(create_generator(seed, Purpose.MIXING).integers(1 << 63))
         return info._replace(
-            seed=int(create_generator(info.seed, Purpose.MIXING).integers(1 << 63))
-            if is_secret
-            else info.seed,
+            seed=seed,
             read=info.read[:1],
             weights=torch.ones_like(info.weights[:1]),
             fraction=self.expected / self.num_clients,
@@ -217,18 +217,18 @@ class TreeMean(PrivateMean, ReadsClippedSum):
                 )
             return total
 
-        before = find_covering_tree_nodes(round_in_epoch)
-        after = find_covering_tree_nodes(round_in_epoch + 1)
+        before = _find_covering_tree_nodes(round_in_epoch)
+        after = _find_covering_tree_nodes(round_in_epoch + 1)
         return sum_noise(after - before) - sum_noise(before - after)
 
 
-def find_covering_tree_nodes(num_rounds: int) -> frozenset[tuple[int, int]]:
+def _find_covering_tree_nodes(num_rounds: int) -> frozenset[tuple[int, int]]:
     """Return the nodes of DP-FTRL's binary tree whose ranges make up rounds 0 to `num_rounds` - 1.
 
     A node (level, first round) stands for 2**level consecutive rounds. The noise of a running sum
     over the rounds is the sum of these nodes' noise.
 
-    >>> sorted(find_covering_tree_nodes(6))
+    >>> sorted(_find_covering_tree_nodes(6))
     [(1, 4), (2, 0)]
     """
     levels = [level for level in range(num_rounds.bit_length()) if num_rounds >> level & 1]
@@ -268,11 +268,8 @@ def clip_rows(rows: Tensor, norms: Tensor, clip: float) -> Tensor:
 def draw_standard_normal(like: Tensor, seed: int, stream: int, round_index: int) -> Tensor:
     """Draw a standard normal vector [P] for differential privacy, identically on every machine.
 
-    Args:
-        like: A matrix [S, P] that gives the length, dtype and device of the result.
-        seed: Seed of the noise.
-        stream: Id that keeps different uses independent, such as the levels of DP-FTRL's tree.
-        round_index: The round to which the noise belongs.
+    `like` [S, P] gives the length, dtype and device. `stream` keeps different uses independent,
+    such as the levels of DP-FTRL's tree.
     """
     dtype = np.float64 if like.dtype == torch.float64 else np.float32
     rng = create_generator(seed, Purpose.PRIVACY, stream, round_index)

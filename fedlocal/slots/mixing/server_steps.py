@@ -96,7 +96,6 @@ class ShiftedMean(Mixing, ReadsSums):
     lr: float = 1.0
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless lr is positive."""
         check_number("server_lr", self.lr, "; 1.0 takes the mean", above=0)
 
     @property

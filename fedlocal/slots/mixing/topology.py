@@ -1,13 +1,9 @@
 """The kinds of communication graphs, with their links and their mixing weights.
 
-`compute_mixing_weights` turns links into a mixing matrix [n, n], in which a row holds the weights
-with which its node averages its own and the received models. Both arrays store only the links, not
-all pairs.
-
-The kinds of communication graphs, as values that can be compared, hashed and pickled.
-
-Row i of a mixing matrix W holds the weights with which node i averages its own and the received
-models: x_i <- sum_j W[i, j] x_j. The matrix is built when the number of nodes is known.
+A graph is a value that can be compared, hashed and pickled. Its matrices are built when the number
+of nodes is known. Links are a sparse SciPy array [n, n], True where the row's node sends to the
+column's. Row i of a mixing matrix W holds the weights with which node i averages its own and the
+received models: x_i <- sum_j W[i, j] x_j.
 """
 
 from abc import ABC, abstractmethod
@@ -38,221 +34,6 @@ WeightScheme = Literal["metropolis", "uniform"]
 
 # A random graph that is not connected is drawn again, at most this many times.
 MAX_DRAWS = 1000
-
-
-def build_links(
-    nodes: int, senders: IntArray, receivers: IntArray, both_ways: bool = False
-) -> csr_array:
-    """Return the sparse adjacency matrix with an edge from each senders[i] to receivers[i].
-
-    Self-loops are dropped. With `both_ways`, the reverse of every edge is added.
-    """
-    from scipy.sparse import csr_array
-
-    is_distinct = senders != receivers
-    pairs = senders[is_distinct], receivers[is_distinct]
-    links = csr_array((np.ones(len(pairs[0]), dtype=bool), pairs), shape=(nodes, nodes))
-    return links + links.T if both_ways else links
-
-
-def build_circulant(num_nodes: int, hops: list[int]) -> csr_array:
-    """Return the adjacency matrix in which node i sends to node i + h for each h in `hops`.
-
-    Node indices wrap around, modulo the number of nodes.
-
-    >>> build_circulant(3, [1]).toarray().astype(int).tolist()
-    [[0, 1, 0], [0, 0, 1], [1, 0, 0]]
-    """
-    senders = np.repeat(np.arange(num_nodes), len(hops))
-    offsets = np.tile(np.array(hops, dtype=np.int64), num_nodes)
-    return build_links(num_nodes, senders, (senders + offsets) % num_nodes)
-
-
-def build_complete_graph(nodes: int) -> csr_array:
-    """Return the adjacency matrix in which every node is linked to every other node."""
-    from scipy.sparse import csr_array
-
-    return csr_array(~np.eye(nodes, dtype=bool))
-
-
-def build_ring(nodes: int) -> csr_array:
-    """Return the adjacency matrix that links every node to its two neighbors on a circle."""
-    return build_circulant(nodes, [1, -1])
-
-
-def choose_torus_shape(num_nodes: int) -> tuple[int, int]:
-    """Return the (height, width) of the most nearly square grid with exactly this many nodes.
-
-    Raises:
-        ValueError: The number of nodes is a prime above 3.
-    """
-    height = next(h for h in range(isqrt(num_nodes), 0, -1) if num_nodes % h == 0)
-    if height == 1 and num_nodes > 3:
-        raise ValueError(
-            f"a torus needs a x b nodes with a, b >= 2, and {num_nodes} is prime; use another"
-            " number of clients, or graph=ring"
-        )
-    return height, num_nodes // height
-
-
-def build_torus(nodes: int) -> csr_array:
-    """Return the adjacency matrix of a 2D grid that wraps around and is as square as possible."""
-    height, width = choose_torus_shape(nodes)
-    node_ids = np.arange(nodes)
-    row, column = np.divmod(node_ids, width)
-    right = row * width + (column + 1) % width
-    below = (row + 1) % height * width + column
-    return build_links(nodes, np.tile(node_ids, 2), np.concatenate([right, below]), both_ways=True)
-
-
-def build_star(nodes: int) -> csr_array:
-    """Return the adjacency matrix of an undirected star, with node 0 at its center."""
-    others = np.arange(1, nodes)
-    return build_links(nodes, np.zeros_like(others), others, both_ways=True)
-
-
-def build_chain(nodes: int) -> csr_array:
-    """Return the adjacency matrix of an undirected path, which links node i and node i + 1."""
-    others = np.arange(1, nodes)
-    return build_links(nodes, others - 1, others, both_ways=True)
-
-
-def build_binary_tree(nodes: int) -> csr_array:
-    """Return the adjacency matrix of an undirected tree; node i has children 2i + 1 and 2i + 2."""
-    others = np.arange(1, nodes)
-    return build_links(nodes, (others - 1) // 2, others, both_ways=True)
-
-
-def list_powers_of_two_below(num_nodes: int) -> list[int]:
-    """Return the powers of two below the number of nodes.
-
-    >>> list_powers_of_two_below(9)
-    [1, 2, 4, 8]
-    """
-    return [2**k for k in range((num_nodes - 1).bit_length())]
-
-
-def build_exponential_graph(nodes: int) -> csr_array:
-    """Return the directed adjacency matrix in which node i sends to i + 1, i + 2, i + 4, ...
-
-    The offsets are the powers of two below the number of nodes, and node indices wrap around.
-    """
-    return build_circulant(nodes, list_powers_of_two_below(nodes))
-
-
-def build_hypercube(nodes: int) -> csr_array:
-    """Return the adjacency matrix that links nodes whose indices differ in exactly one bit.
-
-    Raises:
-        ValueError: The number of nodes is not a power of two.
-    """
-    if nodes & (nodes - 1):
-        raise ValueError(
-            f"a hypercube needs a power of two of nodes, got {nodes}; use another number of"
-            " clients, or graph=exponential"
-        )
-    bits = np.array(list_powers_of_two_below(nodes), dtype=np.int64)
-    senders = np.repeat(np.arange(nodes), len(bits))
-    return build_links(nodes, senders, senders ^ np.tile(bits, nodes))
-
-
-def draw_connected_random_graph(num_nodes: int, p: float, seed: int, directed: bool) -> csr_array:
-    """Return the adjacency matrix of a connected Erdos-Renyi graph with edge probability `p`.
-
-    A graph that is not connected is redrawn; after `MAX_DRAWS` attempts, ValueError is raised. With
-    `directed`, the two directions of a pair of nodes are drawn independently.
-    """
-    # This stream is otherwise unused: client sampling draws from keys, not from a generator.
-    rng = create_generator(seed, Purpose.SAMPLING)
-    for _ in range(MAX_DRAWS):
-        # Draw row by row, which needs less memory than the full matrix.
-        rows = [np.flatnonzero(rng.random(num_nodes) < p) for _ in range(num_nodes)]
-        if not directed:
-            rows = [row[row > node] for node, row in enumerate(rows)]
-        senders = np.repeat(np.arange(num_nodes), [len(row) for row in rows])
-        links = build_links(num_nodes, senders, np.concatenate(rows), both_ways=not directed)
-        if find_unreachable_pair(links) is None:
-            return links
-    raise ValueError(
-        f"none of {MAX_DRAWS} random graphs with p={p} on {num_nodes} nodes was connected; a p"
-        f" above log(n) / n = {np.log(num_nodes) / num_nodes:.2g} usually is"
-    )
-
-
-def find_unreachable_pair(adjacency: csr_array) -> tuple[int, int] | None:
-    """Return two nodes (source, target) such that no path leads from the source to the target.
-
-    `adjacency` is the graph's adjacency matrix. The result is None if the graph is strongly
-    connected.
-    """
-    from scipy.sparse.csgraph import breadth_first_order
-
-    # All pairs have a path if node 0 reaches all and all reach node 0.
-    node_ids = np.arange(adjacency.diagonal().size)
-    for edges in (adjacency, adjacency.T):
-        reached = breadth_first_order(edges, 0, return_predecessors=False)
-        if len(reached) < len(node_ids):
-            other = int(np.setdiff1d(node_ids, reached)[0])
-            return (0, other) if edges is adjacency else (other, 0)
-    return None
-
-
-def compute_mixing_weights(adjacency: csr_array, scheme: WeightScheme = "metropolis") -> csr_array:
-    """Return the gossip averaging weights W [n, n] for a graph's `adjacency` matrix.
-
-    W[i, j] is the weight that node i gives to the model of node j. With "metropolis", an edge gets
-    1 / (1 + the larger degree of its two nodes). With "uniform", it gets 1 / (1 + the largest
-    degree of any node). Metropolis weights do not exist for directed links: every sender then
-    splits its weight evenly, so columns sum to 1 but rows may not. The remainder of a column is the
-    sender's weight for itself.
-
-    >>> compute_mixing_weights(build_ring(4)).toarray().round(2).tolist()[0]
-    [0.33, 0.33, 0.0, 0.33]
-    """
-    from scipy.sparse import csr_array
-
-    senders, receivers = adjacency.nonzero()
-    degree = adjacency.sum(1)
-    if scheme == "uniform":
-        degree = np.full_like(degree, degree.max())
-    link_degrees = degree[senders]
-    if (adjacency != adjacency.T).nnz == 0:
-        link_degrees = np.maximum(link_degrees, degree[receivers])
-    link_weights = 1 / (1.0 + link_degrees)
-    self_weights = 1 - np.bincount(senders, link_weights, len(degree))
-    node_ids = np.arange(len(degree), dtype=senders.dtype)
-    indices = np.concatenate([receivers, node_ids]), np.concatenate([senders, node_ids])
-    return csr_array((np.concatenate([link_weights, self_weights]), indices), shape=adjacency.shape)
-
-
-def networkx_to_adjacency(graph: Any) -> csr_array:
-    """Convert a networkx graph to a boolean adjacency matrix, in the order of `graph.nodes`.
-
-    Edge weights and self-loops are ignored.
-    """
-    index = {node: i for i, node in enumerate(graph.nodes)}
-    pairs = np.array([(index[one], index[other]) for one, other in graph.edges()], dtype=np.int64)
-    senders, receivers = pairs.reshape(-1, 2).T
-    return build_links(len(index), senders, receivers, both_ways=not graph.is_directed())
-
-
-def read_mixing_matrix(path: Path) -> Matrix:
-    """Read a user's matrix of gossip weights from a .npy file or a text file such as a CSV."""
-    if path.suffix == ".npy":
-        return read_npy(path)
-    return np.array(read_numeric_table(path), ndmin=2)
-
-
-TOPOLOGIES: dict[str, Callable[[int], csr_array]] = {
-    "complete": build_complete_graph,
-    "ring": build_ring,
-    "torus": build_torus,
-    "star": build_star,
-    "exponential": build_exponential_graph,
-    "hypercube": build_hypercube,
-    "chain": build_chain,
-    "binary_tree": build_binary_tree,
-}
 
 
 @dataclass(frozen=True)
@@ -301,8 +82,7 @@ class Graph(ABC):
 class Linked(Graph):
     """Base class of communication graphs whose mixing matrices are built in sparse form.
 
-    A mixing matrix holds the weights with which clients average their neighbors' models. In sparse
-    form its memory grows with the number of edges, not with the number of client pairs.
+    Their memory then grows with the number of edges, not with the number of client pairs.
     """
 
     @abstractmethod
@@ -323,11 +103,7 @@ class Linked(Graph):
 # Cached: every round needs a matrix, and some take longer to build than to apply.
 @lru_cache(maxsize=16)
 def _build_mixing_matrix(graph: Linked, cycle_index: int, num_clients: int) -> csr_array:
-    """Build and cache a graph's sparse matrix of gossip weights for one round.
-
-    A time-varying graph repeats a fixed sequence of matrices. `cycle_index` is the index in that
-    sequence, and is 0 for a static graph.
-    """
+    """Build a graph's sparse mixing matrix for one index in its cycle; 0 for a static graph."""
     return graph.weighed(cycle_index, num_clients)
 
 
@@ -344,7 +120,6 @@ class Named(Linked):
     weights: WeightScheme = field(default="metropolis", kw_only=True)
 
     def __post_init__(self) -> None:
-        """Raise ValueError for an unknown topology or weight scheme."""
         _check_weight_scheme(self.weights)
         if self.name not in TOPOLOGIES:
             raise ValueError(f"the name must be one of {', '.join(TOPOLOGIES)}, got {self.name!r}")
@@ -357,9 +132,9 @@ class Named(Linked):
 
     def grid(self, num_clients: int) -> tuple[int, ...] | None:
         if self.name == "torus":
-            return choose_torus_shape(num_clients)
+            return _choose_torus_shape(num_clients)
         if self.name == "hypercube":
-            return (2,) * len(list_powers_of_two_below(num_clients))
+            return (2,) * len(_list_powers_of_two_below(num_clients))
         return None if self.name in ("star", "chain", "binary_tree") else (num_clients,)
 
 
@@ -377,10 +152,10 @@ class OnePeerExponential(Linked):
         return "one_peer_exponential"
 
     def rounds(self, num_clients: int) -> int:
-        return max(1, len(list_powers_of_two_below(num_clients)))
+        return max(1, len(_list_powers_of_two_below(num_clients)))
 
     def weighed(self, turn: int, num_clients: int) -> csr_array:
-        return compute_mixing_weights(build_circulant(num_clients, [2**turn]))
+        return compute_mixing_weights(_build_circulant(num_clients, [2**turn]))
 
     def grid(self, num_clients: int) -> tuple[int, ...]:
         return (num_clients,)
@@ -407,7 +182,6 @@ class ErdosRenyi(Linked):
     weights: WeightScheme = field(default="metropolis", kw_only=True)
 
     def __post_init__(self) -> None:
-        """Raise ValueError for an invalid probability or seed."""
         _check_weight_scheme(self.weights)
         if not 0 < self.p <= 1:
             raise ValueError(f"p must be a probability in (0, 1], got {self.p}")
@@ -418,7 +192,7 @@ class ErdosRenyi(Linked):
         return f"erdos_renyi:{self.p:g}:{self.seed}" + ":directed" * self.directed
 
     def weighed(self, turn: int, num_clients: int) -> csr_array:
-        links = draw_connected_random_graph(num_clients, self.p, self.seed, self.directed)
+        links = _draw_connected_random_graph(num_clients, self.p, self.seed, self.directed)
         return compute_mixing_weights(links, self.weights)
 
 
@@ -436,7 +210,6 @@ class RandomPairs(Graph):
     seed: int = 0
 
     def __post_init__(self) -> None:
-        """Raise ValueError for an invalid seed."""
         check_integer("the seed of random pairs", self.seed, 0)
 
     def __str__(self) -> str:
@@ -450,12 +223,10 @@ class RandomPairs(Graph):
         return self.sparse_matrix(round_index, num_clients).toarray()
 
     def sparse_matrix(self, round_index: int, num_clients: int) -> csr_array:
-        order = create_generator(self.seed, Purpose.NEIGHBOUR, 0, round_index).permutation(
-            num_clients
-        )
-        return compute_mixing_weights(
-            build_links(num_clients, order[:-1:2], order[1::2], both_ways=True)
-        )
+        rng = create_generator(self.seed, Purpose.NEIGHBOUR, 0, round_index)
+        order = rng.permutation(num_clients)
+        links = build_links(num_clients, order[:-1:2], order[1::2], both_ways=True)
+        return compute_mixing_weights(links)
 
     def mean_square(self, num_clients: int) -> float:
         """Return the expected fraction of the squared disagreement that remains after a round."""
@@ -512,3 +283,210 @@ def _check_weight_scheme(weights: str) -> None:
     """Raise ValueError unless a graph's weight scheme is "metropolis" or "uniform"."""
     if weights not in get_args(WeightScheme):
         raise ValueError(f"weights of a graph must be metropolis or uniform, got {weights!r}")
+
+
+def build_links(
+    nodes: int, senders: IntArray, receivers: IntArray, both_ways: bool = False
+) -> csr_array:
+    """Return the sparse adjacency matrix with an edge from each senders[i] to receivers[i].
+
+    Self-loops are dropped. With `both_ways`, the reverse of every edge is added.
+    """
+    from scipy.sparse import csr_array
+
+    is_distinct = senders != receivers
+    pairs = senders[is_distinct], receivers[is_distinct]
+    links = csr_array((np.ones(len(pairs[0]), dtype=bool), pairs), shape=(nodes, nodes))
+    return links + links.T if both_ways else links
+
+
+def _build_circulant(num_nodes: int, hops: list[int]) -> csr_array:
+    """Return the adjacency matrix in which node i sends to node i + h for each h in `hops`.
+
+    Node indices wrap around, modulo the number of nodes.
+
+    >>> _build_circulant(3, [1]).toarray().astype(int).tolist()
+    [[0, 1, 0], [0, 0, 1], [1, 0, 0]]
+    """
+    senders = np.repeat(np.arange(num_nodes), len(hops))
+    offsets = np.tile(np.array(hops, dtype=np.int64), num_nodes)
+    return build_links(num_nodes, senders, (senders + offsets) % num_nodes)
+
+
+def _build_complete_graph(nodes: int) -> csr_array:
+    """Return the adjacency matrix in which every node is linked to every other node."""
+    from scipy.sparse import csr_array
+
+    return csr_array(~np.eye(nodes, dtype=bool))
+
+
+def _build_ring(nodes: int) -> csr_array:
+    """Return the adjacency matrix that links every node to its two neighbors on a circle."""
+    return _build_circulant(nodes, [1, -1])
+
+
+def _choose_torus_shape(num_nodes: int) -> tuple[int, int]:
+    """Return the (height, width) of the most nearly square grid with exactly this many nodes."""
+    height = next(h for h in range(isqrt(num_nodes), 0, -1) if num_nodes % h == 0)
+    if height == 1 and num_nodes > 3:
+        raise ValueError(
+            f"a torus needs a x b nodes with a, b >= 2, and {num_nodes} is prime; use another"
+            " number of clients, or graph=ring"
+        )
+    return height, num_nodes // height
+
+
+def _build_torus(nodes: int) -> csr_array:
+    """Return the adjacency matrix of a 2D grid that wraps around and is as square as possible."""
+    height, width = _choose_torus_shape(nodes)
+    node_ids = np.arange(nodes)
+    row, column = np.divmod(node_ids, width)
+    right = row * width + (column + 1) % width
+    below = (row + 1) % height * width + column
+    return build_links(nodes, np.tile(node_ids, 2), np.concatenate([right, below]), both_ways=True)
+
+
+def _build_star(nodes: int) -> csr_array:
+    """Return the adjacency matrix of an undirected star, with node 0 at its center."""
+    others = np.arange(1, nodes)
+    return build_links(nodes, np.zeros_like(others), others, both_ways=True)
+
+
+def _build_chain(nodes: int) -> csr_array:
+    """Return the adjacency matrix of an undirected path, which links node i and node i + 1."""
+    others = np.arange(1, nodes)
+    return build_links(nodes, others - 1, others, both_ways=True)
+
+
+def _build_binary_tree(nodes: int) -> csr_array:
+    """Return the adjacency matrix of an undirected tree; node i has children 2i + 1 and 2i + 2."""
+    others = np.arange(1, nodes)
+    return build_links(nodes, (others - 1) // 2, others, both_ways=True)
+
+
+def _list_powers_of_two_below(num_nodes: int) -> list[int]:
+    """Return the powers of two below the number of nodes.
+
+    >>> _list_powers_of_two_below(9)
+    [1, 2, 4, 8]
+    """
+    return [2**k for k in range((num_nodes - 1).bit_length())]
+
+
+def _build_exponential_graph(nodes: int) -> csr_array:
+    """Return the directed adjacency matrix in which node i sends to i + 1, i + 2, i + 4, ...
+
+    The offsets are the powers of two below the number of nodes, and node indices wrap around.
+    """
+    return _build_circulant(nodes, _list_powers_of_two_below(nodes))
+
+
+def _build_hypercube(nodes: int) -> csr_array:
+    """Return the adjacency matrix that links nodes whose indices differ in exactly one bit."""
+    if nodes & (nodes - 1):
+        raise ValueError(
+            f"a hypercube needs a power of two of nodes, got {nodes}; use another number of"
+            " clients, or graph=exponential"
+        )
+    bits = np.array(_list_powers_of_two_below(nodes), dtype=np.int64)
+    senders = np.repeat(np.arange(nodes), len(bits))
+    return build_links(nodes, senders, senders ^ np.tile(bits, nodes))
+
+
+TOPOLOGIES: dict[str, Callable[[int], csr_array]] = {
+    "complete": _build_complete_graph,
+    "ring": _build_ring,
+    "torus": _build_torus,
+    "star": _build_star,
+    "exponential": _build_exponential_graph,
+    "hypercube": _build_hypercube,
+    "chain": _build_chain,
+    "binary_tree": _build_binary_tree,
+}
+
+
+def _draw_connected_random_graph(num_nodes: int, p: float, seed: int, directed: bool) -> csr_array:
+    """Return the adjacency matrix of a connected Erdos-Renyi graph with edge probability `p`.
+
+    A graph that is not connected is redrawn; after `MAX_DRAWS` attempts, ValueError is raised. With
+    `directed`, the two directions of a pair of nodes are drawn independently.
+    """
+    # This stream is otherwise unused: client sampling draws from keys, not from a generator.
+    rng = create_generator(seed, Purpose.SAMPLING)
+    for _ in range(MAX_DRAWS):
+        # Draw row by row, which needs less memory than the full matrix.
+        rows = [np.flatnonzero(rng.random(num_nodes) < p) for _ in range(num_nodes)]
+        if not directed:
+            rows = [row[row > node] for node, row in enumerate(rows)]
+        senders = np.repeat(np.arange(num_nodes), [len(row) for row in rows])
+        links = build_links(num_nodes, senders, np.concatenate(rows), both_ways=not directed)
+        if find_unreachable_pair(links) is None:
+            return links
+    raise ValueError(
+        f"none of {MAX_DRAWS} random graphs with p={p} on {num_nodes} nodes was connected; a p"
+        f" above log(n) / n = {np.log(num_nodes) / num_nodes:.2g} usually is"
+    )
+
+
+def find_unreachable_pair(adjacency: csr_array) -> tuple[int, int] | None:
+    """Return two nodes (source, target) such that no path leads from the source to the target.
+
+    `adjacency` is the graph's adjacency matrix. The result is None if the graph is strongly
+    connected.
+    """
+    from scipy.sparse.csgraph import breadth_first_order
+
+    # All pairs have a path if node 0 reaches all and all reach node 0.
+    node_ids = np.arange(adjacency.diagonal().size)
+    for edges in (adjacency, adjacency.T):
+        reached = breadth_first_order(edges, 0, return_predecessors=False)
+        if len(reached) < len(node_ids):
+            other = int(np.setdiff1d(node_ids, reached)[0])
+            return (0, other) if edges is adjacency else (other, 0)
+    return None
+
+
+def compute_mixing_weights(adjacency: csr_array, scheme: WeightScheme = "metropolis") -> csr_array:
+    """Return the gossip averaging weights W [n, n] for a graph's `adjacency` matrix.
+
+    W[i, j] is the weight that node i gives to the model of node j. With "metropolis", an edge gets
+    1 / (1 + the larger degree of its two nodes). With "uniform", it gets 1 / (1 + the largest
+    degree of any node). Metropolis weights do not exist for directed links: every sender then
+    splits its weight evenly, so columns sum to 1 but rows may not. The remainder of a column is the
+    sender's weight for itself.
+
+    >>> compute_mixing_weights(_build_ring(4)).toarray().round(2).tolist()[0]
+    [0.33, 0.33, 0.0, 0.33]
+    """
+    from scipy.sparse import csr_array
+
+    senders, receivers = adjacency.nonzero()
+    degree = adjacency.sum(1)
+    if scheme == "uniform":
+        degree = np.full_like(degree, degree.max())
+    link_degrees = degree[senders]
+    if (adjacency != adjacency.T).nnz == 0:
+        link_degrees = np.maximum(link_degrees, degree[receivers])
+    link_weights = 1 / (1.0 + link_degrees)
+    self_weights = 1 - np.bincount(senders, link_weights, len(degree))
+    node_ids = np.arange(len(degree), dtype=senders.dtype)
+    indices = np.concatenate([receivers, node_ids]), np.concatenate([senders, node_ids])
+    return csr_array((np.concatenate([link_weights, self_weights]), indices), shape=adjacency.shape)
+
+
+def networkx_to_adjacency(graph: Any) -> csr_array:
+    """Convert a networkx graph to a boolean adjacency matrix, in the order of `graph.nodes`.
+
+    Edge weights and self-loops are ignored.
+    """
+    index = {node: i for i, node in enumerate(graph.nodes)}
+    pairs = np.array([(index[one], index[other]) for one, other in graph.edges()], dtype=np.int64)
+    senders, receivers = pairs.reshape(-1, 2).T
+    return build_links(len(index), senders, receivers, both_ways=not graph.is_directed())
+
+
+def read_mixing_matrix(path: Path) -> Matrix:
+    """Read a user's matrix of gossip weights from a .npy file or a text file such as a CSV."""
+    if path.suffix == ".npy":
+        return read_npy(path)
+    return np.array(read_numeric_table(path), ndmin=2)

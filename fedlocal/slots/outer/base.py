@@ -6,7 +6,7 @@ Others are in their strategy's file.
 from abc import abstractmethod
 from annotationlib import Format, get_annotations
 from dataclasses import dataclass
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -78,7 +78,6 @@ class OuterSGD(OuterOptimiser, Elementwise):
     nesterov: bool = False
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a momentum outside [0, 1) or a learning rate <= 0."""
         check_momentum("outer momentum", self.momentum)
         check_nesterov("outer momentum", self.momentum, self.nesterov)
         check_number("outer lr", self.lr, "; 1.0 takes the mean", above=0)
@@ -140,7 +139,6 @@ class SlowMomentum(OuterOptimiser, Elementwise):
     slow_momentum: float = 0.5
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a momentum outside [0, 1) or a learning rate <= 0."""
         check_momentum("slow_momentum", self.slow_momentum)
         check_number("slow_lr", self.slow_lr, "; the paper uses 1", above=0)
 
@@ -158,12 +156,13 @@ def scale_momentum(state: Tree, factor: float) -> Tree:
     """Return a state with each `RoundMomentum` in its nested tuples multiplied by a factor."""
     if not isinstance(state, tuple):
         return state
-    parts = [scale_momentum(part, factor) for part in state]
-    if not hasattr(state, "_fields"):
+    fields = cast(Any, state)
+    parts = [scale_momentum(part, factor) for part in fields]
+    if not hasattr(fields, "_fields"):
         return tuple(parts)
-    types = get_annotations(type(state), format=Format.FORWARDREF)
-    named = zip(state._fields, parts, strict=True)  # pyright: ignore[reportAttributeAccessIssue]
-    return type(state)(
+    types = get_annotations(fields.__class__, format=Format.FORWARDREF)
+    named = zip(fields._fields, parts, strict=True)
+    return fields.__class__(
         *(factor * one if types.get(name) == RoundMomentum else one for name, one in named)
     )
 

@@ -34,7 +34,6 @@ class PeriodWrapper(Period):
     period: int | Period
 
     def __post_init__(self) -> None:
-        """Raise ValueError for an invalid number of steps, or a wrapper that is applied twice."""
         object.__setattr__(self, "period", period_of(self.period))
         if (nested := find_period_of_type(self.within, type(self))) is not None:
             raise ValueError(
@@ -122,7 +121,6 @@ class Grace(PeriodWrapper, GroupsArrivals):
     seconds: float = 0.0
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a negative time."""
         super().__post_init__()
         check_number("grace", self.seconds, "; it counts simulated seconds", least=0, infinite=True)
 
@@ -147,7 +145,6 @@ class Quorum(PeriodWrapper, EndsAtQuorum):
     grace: float = 0.0
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         super().__post_init__()
         check_number("share", self.share)
         if not 0 < self.share <= 1:
@@ -192,9 +189,7 @@ def find_period_of_type[Kind](period: Period, period_class: type[Kind]) -> Kind 
     Schedules can be nested, as in `Quorum(BySpeed(10))`. The search covers `period` itself and
     every schedule that it wraps.
     """
-    return next(
-        (each for each in iter_nested_periods(period) if isinstance(each, period_class)), None
-    )
+    return next((one for one in iter_nested_periods(period) if isinstance(one, period_class)), None)
 
 
 class AdaCommState(NamedTuple):
@@ -249,7 +244,6 @@ class AdaComm(Period):
     loss: Literal["local_loss", "train_loss"] = "local_loss"
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         check_period("initial_period", self.initial_period)
         check_number("gamma", self.gamma)
         check_number("block", self.block, "; for example block=10", above=0)
@@ -285,29 +279,19 @@ class AdaComm(Period):
         if loss is None or lr is None or now is None or not isfinite(loss):
             return state
         if not state.loss:
-            return self._start_first_block(state, now, loss, lr)
+            # The first block begins, with the reference loss and learning rate.
+            if not loss > 0:
+                raise ValueError(
+                    f"AdaComm divides losses by the first, which must be positive, got {loss};"
+                    " use a positive loss, or another period"
+                )
+            return AdaCommState(state.period, now, loss, lr, lr)
         if now - state.start < self.block or lr == 0:
             return state
-        return state._replace(
-            period=self._compute_next_period(state, loss, lr), start=now, lr_at_choice=lr
-        )
 
-    def _start_first_block(
-        self, state: AdaCommState, now: float, loss: float, lr: float
-    ) -> AdaCommState:
-        """Start the first block, and record the reference loss and learning rate."""
-        if not loss > 0:
-            raise ValueError(
-                f"AdaComm divides losses by the first, which must be positive, got {loss};"
-                " use a positive loss, or another period"
-            )
-        return AdaCommState(state.period, now, loss, lr, lr)
-
-    def _compute_next_period(self, state: AdaCommState, loss: float, lr: float) -> int:
-        """Compute the period of the next block."""
         ratio = (state.lr / lr) ** self.exponent * max(loss, 0.0) / state.loss
         period = ceil(sqrt(ratio) * self.initial_period)
         same_lr = self.exponent == 0 or isclose(lr, state.lr_at_choice)
         if period >= state.period and same_lr:
             period = ceil(self.gamma * state.period)
-        return max(1, period)
+        return state._replace(period=max(1, period), start=now, lr_at_choice=lr)

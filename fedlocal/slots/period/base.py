@@ -74,7 +74,6 @@ class ConstantPeriod(Period):
     period: int
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless period is a whole number >= 1."""
         check_period("period (H)", self.period)
 
     def steps(self, state: Tree, round_index: int, epoch: NDArray[np.float64]) -> NDArray[np.int64]:
@@ -82,18 +81,6 @@ class ConstantPeriod(Period):
 
     def steps_in(self, rounds: int) -> int:
         return rounds * self.period
-
-
-def check_period(name: str, value: int) -> None:
-    """Raise ValueError unless value is a whole number >= 1.
-
-    Args:
-        name: Name of the argument, for the error message.
-        value: The number of local steps to check.
-    """
-    check_number(name, value)
-    if not isfinite(value) or value != int(value) or value < 1:
-        raise ValueError(f"{name} must be a whole number of local steps >= 1, got {value}")
 
 
 @dataclass(frozen=True)
@@ -111,7 +98,6 @@ class SwitchPeriod(Period):
     at: int
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         check_period("period before the switch", self.before)
         check_period("period (H)", self.after)
         check_integer("the switch round", self.at, 0)
@@ -139,7 +125,6 @@ class Epochs(Period, DrawsEpochs):
     max_epochs: int | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         check_number("epochs", self.epochs, "; for example epochs=1", above=0)
         if self.max_epochs is not None:
             advice = "; clients draw a whole number from epochs to max_epochs"
@@ -181,7 +166,6 @@ class StepPeriod(Period):
     at: tuple[int, ...]
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless all periods are >= 1 and the rounds increase."""
         # Lists of a configuration are not hashable.
         object.__setattr__(self, "periods", tuple(self.periods))
         object.__setattr__(self, "at", tuple(self.at))
@@ -216,7 +200,6 @@ class GapSet(Period):
     gaps: tuple[int, ...]
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless there is a gap and all gaps are >= 1."""
         # Lists of a configuration are not hashable.
         object.__setattr__(self, "gaps", tuple(self.gaps))
         if not self.gaps:
@@ -255,7 +238,6 @@ class FixedTime(Period):
     most: int = 1000
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a value outside its range."""
         check_number("seconds", self.seconds, above=0, infinite=True)
         check_integer("most", self.most, 1)
 
@@ -279,18 +261,6 @@ class FixedTime(Period):
 
     def steps(self, state: Tree, round_index: int, epoch: NDArray[np.float64]) -> NDArray[np.int64]:
         return np.full(len(epoch), self.most)
-
-
-def period_of(period: int | Period, epochs: float | None = None) -> Period:
-    """Convert a number of local steps or epochs to a `Period`; `epochs` takes precedence.
-
-    Args:
-        period: Local steps per round, a number or a schedule.
-        epochs: Local epochs per round. If given, `period` is ignored.
-    """
-    if epochs is not None:
-        return Epochs(epochs)
-    return period if isinstance(period, Period) else ConstantPeriod(period)
 
 
 @dataclass(frozen=True)
@@ -347,7 +317,6 @@ class GeometricPeriod(Period):
     seed: int = 0
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a mean below 1, or a seed that is no whole number."""
         hint = "; it is 1 / the probability of a synchronization"
         check_number("the mean period (H)", self.mean, hint, least=1)
         check_seed(self.seed)
@@ -355,3 +324,27 @@ class GeometricPeriod(Period):
     def steps(self, state: Tree, round_index: int, epoch: NDArray[np.float64]) -> NDArray[np.int64]:
         coin = create_generator(self.seed, Purpose.COIN, 0, round_index)
         return np.full(len(epoch), coin.geometric(1 / self.mean))
+
+
+def period_of(period: int | Period, epochs: float | None = None) -> Period:
+    """Convert a number of local steps or epochs to a `Period`; `epochs` takes precedence.
+
+    Args:
+        period: Local steps per round, a number or a schedule.
+        epochs: Local epochs per round. If given, `period` is ignored.
+    """
+    if epochs is not None:
+        return Epochs(epochs)
+    return period if isinstance(period, Period) else ConstantPeriod(period)
+
+
+def check_period(name: str, value: int) -> None:
+    """Raise ValueError unless value is a whole number >= 1.
+
+    Args:
+        name: Name of the argument, for the error message.
+        value: The number of local steps to check.
+    """
+    check_number(name, value)
+    if not isfinite(value) or value != int(value) or value < 1:
+        raise ValueError(f"{name} must be a whole number of local steps >= 1, got {value}")

@@ -91,11 +91,8 @@ class Importance(Choice, IgnoresSeconds):
 def compute_sampling_probabilities(weighted_norms: FloatArray, cohort_size: int) -> FloatArray:
     """Return the client selection probabilities [K] that minimize the aggregate's variance.
 
-    They are proportional to `weighted_norms`, but capped at 1.
-
-    Args:
-        weighted_norms: Aggregation weight times update norm of each client, [K].
-        cohort_size: Expected cohort size, which is the sum of the probabilities.
+    They are proportional to `weighted_norms` [K], the aggregation weights times the update norms,
+    but capped at 1. Their sum is the expected `cohort_size`.
 
     >>> compute_sampling_probabilities(np.array([10.0, 1.0, 2.0, 3.0]), 2).round(3)
     array([1.   , 0.167, 0.333, 0.5  ])
@@ -135,7 +132,6 @@ class PowerOfChoice(Choice, IgnoresSeconds):
     losses: Losses = "fresh"
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless `candidates` is positive and `losses` is a known value."""
         if self.candidates is not None:
             check_integer("sampling.candidates", self.candidates, 1)
         if self.losses not in get_args(Losses):
@@ -233,7 +229,6 @@ class Oort(Choice):
     percentile: float = 10.0
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a share outside [0, 1], or a negative exponent."""
         for name in ("exploration", "decay", "least_exploration", "cut_off"):
             check_number(f"sampling.{name}", value := getattr(self, name))
             if not 0 <= value <= 1:
@@ -314,9 +309,7 @@ def compute_straggler_penalty(
 ) -> FloatArray:
     """Return the factor by which Oort lowers each client's selection score for being slow.
 
-    The factor is min(1, `preferred_duration` / `durations`) ** `exponent`.
-    `durations` holds each client's round duration in seconds.
-    `preferred_duration` is the longest duration that is not penalized.
+    The clients' `durations` of a round are not penalized up to `preferred_duration`, in seconds.
 
     >>> compute_straggler_penalty(np.array([5.0, 20.0]), 10.0, 2.0)
     array([1.  , 0.25])

@@ -1,1 +1,1 @@
-"""Byzantine-robust aggregation rules, one paper per file."""
+"""Byzantine-robust aggregation rules: medians, Krum and its variants, and clipping."""

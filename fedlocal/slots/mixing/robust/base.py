@@ -1,19 +1,13 @@
 """The base class of robust rules, and pre-aggregation by bucketing or nearest neighbors.
 
-Pre-aggregation of updates into means of some of them: bucketing and nearest-neighbor mixing.
-
-Bucketing: the clients form random groups, and the rule combines the means of the groups.
-
-On non-IID data, the means of groups are more alike than the updates of single clients. A robust
-rule, which drops or clips outliers, then discards less of the honest clients' updates.
+On non-IID data, means of several updates are more alike than the updates of single clients. A
+robust rule, which drops or clips outliers, then discards less of the honest clients' updates.
+Bucketing and nearest-neighbor mixing are from these papers:
 
     Karimireddy, He, Jaggi. Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing.
     2022. https://arxiv.org/abs/2006.09365
-
-Nearest-neighbor mixing: replace each update with the mean of itself and its neighbors.
-
-Allouah, Farhadkhani, Guerraoui, Gupta, Pinot, Stephan. Fixing by Mixing: A Recipe for Optimal
-Byzantine ML under Heterogeneity. 2023. https://proceedings.mlr.press/v206/allouah23a.html
+    Allouah, Farhadkhani, Guerraoui, Gupta, Pinot, Stephan. Fixing by Mixing: A Recipe for Optimal
+    Byzantine ML under Heterogeneity. 2023. https://proceedings.mlr.press/v206/allouah23a.html
 """
 
 from abc import ABC, abstractmethod
@@ -54,12 +48,11 @@ class RobustRule(Screening):
     before: tuple[Any, ...] = field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a non-integer f, or an unknown pre-aggregation step."""
         super().__post_init__()
         if self.f is not None:
             check_integer("f", self.f, 0, "; it is the number of Byzantine clients")
         steps = (self.before,) if isinstance(self.before, str | Blend) else self.before
-        object.__setattr__(self, "before", tuple(map(parse_pre_aggregation, steps)))
+        object.__setattr__(self, "before", tuple(map(_parse_pre_aggregation, steps)))
 
     @abstractmethod
     def most(self, rows: int) -> int:
@@ -120,37 +113,11 @@ class RobustRule(Screening):
         return weighted_median(reports, info.weights)
 
 
-def parse_pre_aggregation(step: Any) -> Blend:
-    """Convert a name to the step that preprocesses client updates before robust aggregation.
-
-    `step` is "bucketing", "bucketing:SIZE", "nearest_neighbor_mixing", or a step object, which is
-    returned unchanged. Any other value raises ValueError.
-
-    >>> parse_pre_aggregation("bucketing:3")
-    Bucketing(size=3)
-    """
-    if isinstance(step, Blend):
-        return step
-    match to_stored_spelling(str(step)).split(":"):
-        case ["nearest_neighbour_mixing"]:
-            return NearestNeighbourMixing()
-        case ["bucketing"]:
-            return Bucketing()
-        case ["bucketing", size] if size.isdecimal():
-            return Bucketing(int(size))
-    names = ("nearest_neighbor_mixing", "bucketing", "bucketing:3")
-    raise ValueError(
-        f"mixing.before must hold {', '.join(names[:2])} or, with its size, {names[2]}; got"
-        f" {step!r}{did_you_mean(str(step), names)}"
-    )
-
-
 @dataclass(frozen=True)
 class Blend(ABC):
     """Base class of pre-aggregation steps, such as bucketing, which precede robust aggregation.
 
-    A step replaces the client updates with means of several updates. These means are more alike, so
-    the robust aggregation rule discards less of the honest clients' work as outliers.
+    A step replaces the client updates with means of several updates.
     """
 
     def rows(self, clients: int) -> int:
@@ -188,16 +155,14 @@ class Bucketing(Blend):
     size: int = 2
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless size is a whole number >= 1."""
         check_integer("the size of bucketing", self.size, 1, "; 2 is usual, 1 changes nothing")
 
     def rows(self, clients: int) -> int:
         return -(-clients // self.size)
 
     def blend(self, rows: Tensor, weights: Tensor, f: int, info: Round) -> tuple[Tensor, Tensor]:
-        order = create_generator(info.seed, Purpose.MIXING, 0, info.round_index).permutation(
-            len(rows)
-        )
+        rng = create_generator(info.seed, Purpose.MIXING, 0, info.round_index)
+        order = rng.permutation(len(rows))
         return self.means(rows, weights, torch.from_numpy(order).to(rows.device))
 
     def means(self, rows: Tensor, weights: Tensor, order: Tensor) -> tuple[Tensor, Tensor]:
@@ -232,3 +197,28 @@ class NearestNeighbourMixing(Blend):
         matrix = matrix.scatter(1, neighbors, weights[neighbors])
         total = matrix.sum(1)
         return (matrix / total.unsqueeze(1)).to(rows.dtype) @ rows, total / total.sum()
+
+
+def _parse_pre_aggregation(step: Any) -> Blend:
+    """Convert a name to the step that preprocesses client updates before robust aggregation.
+
+    `step` is "bucketing", "bucketing:SIZE", "nearest_neighbor_mixing", or a step object, which is
+    returned unchanged. Any other value raises ValueError.
+
+    >>> _parse_pre_aggregation("bucketing:3")
+    Bucketing(size=3)
+    """
+    if isinstance(step, Blend):
+        return step
+    match to_stored_spelling(str(step)).split(":"):
+        case ["nearest_neighbour_mixing"]:
+            return NearestNeighbourMixing()
+        case ["bucketing"]:
+            return Bucketing()
+        case ["bucketing", size] if size.isdecimal():
+            return Bucketing(int(size))
+    names = ("nearest_neighbor_mixing", "bucketing", "bucketing:3")
+    raise ValueError(
+        f"mixing.before must hold {', '.join(names[:2])} or, with its size, {names[2]}; got"
+        f" {step!r}{did_you_mean(str(step), names)}"
+    )

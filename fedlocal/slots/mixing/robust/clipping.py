@@ -1,9 +1,9 @@
 """Robust rules that bound each update's length: norm clipping, centered clipping and FLTrust.
 
-Sun, Kairouz, Suresh, McMahan. Can You Really Backdoor Federated Learning? 2019.
+Norm clipping: Sun, Kairouz, Suresh, McMahan. Can You Really Backdoor Federated Learning? 2019.
 https://arxiv.org/abs/1911.07963
 
-Centered clipping: clip each update's distance from the previous round's aggregate.
+Centered clipping bounds each update's distance from the previous round's aggregate.
 
     Karimireddy, He, Jaggi. Learning from History for Byzantine Robust Optimization. 2021.
     https://arxiv.org/abs/2012.10333
@@ -15,7 +15,7 @@ others' mini-batches. With one local step per round, the two halves are the pape
 more steps, m_i is the mean direction of the round. Momentum b makes updates up to 1 / (1 - b) times
 as long, and the authors multiply tau by that factor as well.
 
-FLTrust: weight updates by their agreement with an update that the server trains itself.
+FLTrust weights updates by their agreement with an update that the server trains itself.
 
 Cao, Fang, Liu, Gong. FLTrust: Byzantine-robust Federated Learning via Trust Bootstrapping. 2021.
 https://www.ndss-symposium.org/ndss-paper/fltrust-byzantine-robust-federated-learning-via-trust-bootstrapping/
@@ -54,7 +54,6 @@ class NormBound(RobustRule):
     norm: float | None = None
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless norm is positive."""
         super().__post_init__()
         if self.norm is not None:
             check_number("norm", self.norm, "; null takes the median norm of the updates", above=0)
@@ -104,7 +103,6 @@ class CenteredClipping(RobustRule):
     iterations: int = 3
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a number out of range."""
         super().__post_init__()
         check_number("tau", self.tau, above=0)
         check_integer("iterations", self.iterations, 1)
@@ -153,7 +151,6 @@ class FLTrust(RobustRule):
     public: bool = False
 
     def __post_init__(self) -> None:
-        """Raise ValueError for non-uniform weights, or unless root_examples is an integer >= 1."""
         super().__post_init__()
         check_integer("root_examples", self.root_examples, 1, "; the paper uses 100")
         if self.weights != "uniform":

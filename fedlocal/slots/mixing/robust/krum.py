@@ -4,7 +4,7 @@ Blanchard, El Mhamdi, Guerraoui, Stainer. Machine Learning with Adversaries: Byz
 Gradient Descent. 2017.
 https://papers.nips.cc/paper_files/paper/2017/hash/f4b9ec30ad9f68f89b29639786cb62ef-Abstract.html
 
-Bulyan: select updates with Krum, then average the values near each coordinate's median.
+Bulyan selects updates with Krum, and then averages the values near each coordinate's median.
 
 El Mhamdi, Guerraoui, Rouault. The Hidden Vulnerability of Distributed Learning in Byzantium.
 2018. https://proceedings.mlr.press/v80/mhamdi18a.html
@@ -41,7 +41,6 @@ class Krum(RobustRule):
     power: Literal[2, 4] = 2
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless power is 2 or 4."""
         super().__post_init__()
         if self.power not in (2, 4):
             raise ValueError(f"power must be 2, as in the paper, or 4, got {self.power!r}")
@@ -55,7 +54,7 @@ class Krum(RobustRule):
     def scores(self, changes: Tensor) -> Tensor:
         """Return the Krum score [S] of each update [S, P]; a smaller score is better."""
         distances = compute_squared_distances(changes) ** (self.power // 2)
-        return compute_krum_scores(distances, self.dishonest(len(changes)))
+        return _compute_krum_scores(distances, self.dishonest(len(changes)))
 
 
 @dataclass(frozen=True)
@@ -76,7 +75,6 @@ class MultiKrum(Krum):
     m: int | None = None
 
     def __post_init__(self) -> None:
-        """Raise ValueError for an m that is not a whole number >= 1."""
         super().__post_init__()
         if self.m is not None:
             check_integer("m", self.m, 1, "; it is the number of updates to average")
@@ -86,19 +84,6 @@ class MultiKrum(Krum):
         chosen = self.scores(changes).argsort(stable=True)[:count].to(changes.device)
         weights = info.weights[chosen]
         return weighted_mean(changes[chosen], weights / weights.sum()), state
-
-
-def compute_krum_scores(distances: Tensor, num_byzantine: int) -> Tensor:
-    """Return the Krum score of each of S client updates, [S]; outliers get large scores.
-
-    The score is the sum of an update's distances to its max(1, S - f - 2) nearest other updates.
-
-    Args:
-        distances: Pairwise distances of the updates, already raised to a power (usually 2), [S, S].
-        num_byzantine: Number f of Byzantine clients.
-    """
-    others = distances.sort(dim=1).values[:, 1:]
-    return others[:, : max(1, len(distances) - num_byzantine - 2)].sum(1)
 
 
 @dataclass(frozen=True)
@@ -120,7 +105,6 @@ class Bulyan(RobustRule):
     coordinatewise: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        """Raise ValueError for weights by examples."""
         super().__post_init__()
         if self.weights != "uniform":
             raise ValueError(
@@ -146,8 +130,18 @@ class Bulyan(RobustRule):
         """
         distances = compute_squared_distances(changes)
         chosen = list[int]()
-        remaining: list[int] = compute_krum_scores(distances, f).argsort(stable=True).tolist()
+        remaining: list[int] = _compute_krum_scores(distances, f).argsort(stable=True).tolist()
         while len(chosen) < len(changes) - 2 * f:
-            scores = compute_krum_scores(distances[remaining][:, remaining], f)
+            scores = _compute_krum_scores(distances[remaining][:, remaining], f)
             chosen.append(remaining.pop(int(scores.argmin())))
         return chosen
+
+
+def _compute_krum_scores(distances: Tensor, num_byzantine: int) -> Tensor:
+    """Return the Krum score of each of S client updates, [S]; outliers get large scores.
+
+    The score is the sum of an update's distances to its max(1, S - f - 2) nearest other updates.
+    `distances` [S, S] are already raised to a power, usually 2.
+    """
+    others = distances.sort(dim=1).values[:, 1:]
+    return others[:, : max(1, len(distances) - num_byzantine - 2)].sum(1)

@@ -3,7 +3,7 @@
 Yin, Chen, Ramchandran, Bartlett. Byzantine-Robust Distributed Learning: Towards Optimal
 Statistical Rates. 2018. https://arxiv.org/abs/1803.01498
 
-The geometric median: the point with the smallest sum of distances to the clients' updates.
+The geometric median is the point with the smallest sum of distances to the clients' updates.
 
     Pillutla, Kakade, Harchaoui. Robust Aggregation for Federated Learning. 2019.
     https://arxiv.org/abs/1912.13445
@@ -127,7 +127,6 @@ class GeometricMedian(RobustRule):
     iterations: int | None = None
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a number out of range."""
         super().__post_init__()
         check_number("smoothing", self.smoothing, least=0)
         if self.iterations is not None:
@@ -140,7 +139,7 @@ class GeometricMedian(RobustRule):
         start = weighted_median(changes, info.weights)
         weights = info.weights
         if self.iterations is None:
-            return compute_geometric_median(start, changes, weights, self.smoothing), state
+            return _compute_geometric_median(start, changes, weights, self.smoothing), state
         return self.approach(start, changes, weights), state
 
     def approach(self, point: Tensor, rows: Tensor, weights: Tensor) -> Tensor:
@@ -154,47 +153,20 @@ class GeometricMedian(RobustRule):
             previous = point
             point = weighted_mean(rows, pulls / pulls.sum())
             if coincides.any() and not coincides.all():
-                point = _take_vardi_zhang_step(
-                    previous,
-                    point,
-                    rows,
-                    torch.where(coincides, 0, pulls),
-                    weights[coincides].sum(),
-                )
+                # Weiszfeld's step stalls at a row. This one leaves it if the other rows pull more
+                # strongly. Reference: Vardi, Zhang. 2000. https://doi.org/10.1073/pnas.97.4.1423
+                other_pulls = torch.where(coincides, 0, pulls)
+                own_weight = weights[coincides].sum()
+                target = weighted_mean(rows, other_pulls / other_pulls.sum())
+                pull = (target - previous).norm() * other_pulls.sum()
+                if pull > own_weight:
+                    point = target + own_weight / pull * (previous - target)
             if (point - previous).norm() <= TOLERANCE * mean_distance:
                 break
         return point
 
 
-def _take_vardi_zhang_step(
-    point: Tensor,
-    weiszfeld_point: Tensor,
-    rows: Tensor,
-    weiszfeld_weights: Tensor,
-    point_weight: Tensor,
-) -> Tensor:
-    """Take one step toward the geometric median from an iterate that coincides with a data point.
-
-    Weiszfeld's algorithm would stall at such an iterate; this modified step can leave it.
-
-    Reference: Vardi, Zhang. 2000. https://doi.org/10.1073/pnas.97.4.1423
-
-    Args:
-        point: The current iterate, [P].
-        weiszfeld_point: Result of the plain Weiszfeld step, [P]. It is returned unless the
-            other rows pull more strongly than `point_weight`.
-        rows: The clients' updates, [S, P].
-        weiszfeld_weights: Weight divided by distance for each row, [S]; 0 for rows at the iterate.
-        point_weight: Total weight of the rows at the iterate, [].
-    """
-    target = weighted_mean(rows, weiszfeld_weights / weiszfeld_weights.sum())
-    pull = (target - point).norm() * weiszfeld_weights.sum()
-    if pull > point_weight:
-        return target + point_weight / pull * (point - target)
-    return weiszfeld_point
-
-
-def compute_geometric_median(
+def _compute_geometric_median(
     initial_guess: Tensor, rows: Tensor, weights: Tensor, smoothing: float = 0.0
 ) -> Tensor:
     """Return the geometric median of the rows, [P]; `initial_guess` itself if already optimal.
@@ -202,11 +174,8 @@ def compute_geometric_median(
     The result is exact to about eight digits. It depends only on the distances between the rows, so
     the search has as many dimensions as there are rows, however long the rows are.
 
-    Args:
-        initial_guess: A point near most rows, [P].
-        rows: The points, [S, P]. Rows that are not finite are left out.
-        weights: Weight of each row, [S].
-        smoothing: Smaller distances are raised to this value.
+    `initial_guess` [P] is a point near most of the `rows` [S, P], which have the `weights` [S].
+    Rows that are not finite are left out, and distances below `smoothing` are raised to it.
     """
     points = _compute_isometric_coordinates(initial_guess, rows)
     distances = points.norm(dim=1)
@@ -223,11 +192,11 @@ def compute_geometric_median(
         points / scale, distances / scale, to_float64(weights).cpu()[is_finite], radius
     )
     point = objective.minimize()
-    return (
-        weighted_mean(rows, objective.compute_point_weights(point).to(rows))
-        if point.any()
-        else initial_guess
-    )
+    if not point.any():
+        return initial_guess
+    # The minimizer is a mean of the points with these weights, and so is the median of the rows.
+    pulls = objective.weights / (objective.points - point).norm(dim=1).clamp(min=radius)
+    return weighted_mean(rows, (pulls / pulls.sum()).to(rows))
 
 
 @dataclass(frozen=True)
@@ -266,11 +235,6 @@ class _MedianObjective:
         increases = square_increases / (distances + self.norms).clamp(min=self.smoothing)
         smoothing_terms = (self.smoothing - distances).relu().square() / 2 / self.smoothing
         return float(self.weights @ (increases + smoothing_terms))
-
-    def compute_point_weights(self, point: Tensor) -> Tensor:
-        """Return the weights [S] that express the minimizer `point` as a mean of `points`."""
-        pulls = self.weights / (self.points - point).norm(dim=1).clamp(min=self.smoothing)
-        return pulls / pulls.sum()
 
     def propose_iterates(self, point: Tensor) -> tuple[Tensor, ...]:
         """Return three candidates: a Newton step, a Weiszfeld step, and the nearest update."""

@@ -1,8 +1,6 @@
 """Statistics of a stack of updates: medians and trimmed means by coordinate, and distances.
 
-Distances between the rows of a matrix, and from its rows to a point.
-
-Both functions sum over blocks of columns. A difference of whole rows of a large model would be a
+Distances are summed over blocks of columns. A difference of whole rows of a large model would be a
 new array as large as all updates, and allocating it would take longer than the computation.
 """
 
@@ -47,9 +45,8 @@ def trimmed_mean(rows: Tensor, weights: Tensor, trim_fraction: float) -> Tensor:
     """
     values, sorted_weights = _sort_columns_with_weights(rows, weights)
     cumulative = sorted_weights.cumsum(0)
-    kept = cumulative.clamp(max=1 - trim_fraction) - (cumulative - sorted_weights).clamp(
-        min=trim_fraction
-    )
+    preceding = cumulative - sorted_weights
+    kept = cumulative.clamp(max=1 - trim_fraction) - preceding.clamp(min=trim_fraction)
     # Mask instead of multiplying by zero, because trimmed values may be infinite.
     kept = torch.where(kept > WEIGHT_TOLERANCE, kept, 0.0)
     parts = torch.where(kept > 0, values, 0.0) * (kept / kept.sum(0)).to(rows.dtype)
@@ -67,7 +64,8 @@ def _sort_columns_with_weights(rows: Tensor, weights: Tensor) -> tuple[Tensor, T
         per column. If all weights are equal, they have the broadcastable shape [S, 1, ...].
     """
     rows = rows if has_float64(rows.device) else rows.cpu()
-    shares = _normalize_weights(weights).to(rows.device)
+    shares = to_float64(weights)
+    shares = (shares / shares.sum()).to(rows.device)
     # NumPy takes a quarter to a half of the time for many short columns.
     on_cpu = rows.device.type == "cpu" and rows.dtype in (torch.float32, torch.float64)
     if not bool((weights == weights[0]).all()):
@@ -75,12 +73,6 @@ def _sort_columns_with_weights(rows: Tensor, weights: Tensor) -> tuple[Tensor, T
         return rows.take_along_dim(order, 0), shares[order]
     values = torch.from_numpy(np.sort(rows.numpy(), axis=0)) if on_cpu else rows.sort(dim=0).values
     return values, shares.view(-1, *[1] * (rows.dim() - 1))
-
-
-def _normalize_weights(weights: Tensor) -> Tensor:
-    """Normalize the weights to sum to 1, in float64."""
-    shares = to_float64(weights)
-    return shares / shares.sum()
 
 
 def compute_squared_distances(rows: Tensor) -> Tensor:
