@@ -171,8 +171,8 @@ def _convert(row: Content, score: str, factor: float) -> Content:
             statistic = match[5] or ""
             counterpart = f"{column.removesuffix(statistic)}{_FILE_UNITS}{statistic}"
             if row.get(counterpart) is None:
-                is_scaled = value is not None and statistic != "_n"
-                filled[counterpart] = value * factor if is_scaled else value
+                is_kept = value is None or statistic == "_n"
+                filled[counterpart] = value if is_kept else value * factor
     return filled
 
 

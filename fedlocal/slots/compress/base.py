@@ -9,7 +9,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -168,7 +168,7 @@ class _BlockwiseFunction(torch.autograd.Function):
 
     @staticmethod
     def forward(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor:  # type: ignore[override]
-        batch_shape = torch.broadcast_shapes(*(t.shape[:-1] for t in tensors))
+        batch_shape = cast(torch.Size, torch.broadcast_shapes(*(t.shape[:-1] for t in tensors)))  # pyright: ignore[reportUnknownMemberType]
         rows = [t.expand(*batch_shape, -1).reshape(-1, t.shape[-1]) for t in tensors]
         probe = function(*(t[0, :1] for t in rows))
         out = probe.new_empty(rows[0].shape)
@@ -193,5 +193,5 @@ def _split_into_blocks(*tensors: Tensor) -> list[tuple[Tensor, ...]]:
     A tensor of length 1 is a scalar operand, and appears whole in every tuple.
     """
     count = -(-tensors[0].shape[0] // BLOCK_SIZE)
-    parts = ([t] * count if t.shape[0] == 1 else t.split(BLOCK_SIZE) for t in tensors)
+    parts = ([t] * count if t.shape[0] == 1 else torch.split(t, BLOCK_SIZE) for t in tensors)
     return list(zip(*parts, strict=True))
