@@ -13,7 +13,6 @@ VALIDATION_ACCURACY = "validation_accuracy"
 # Keys of the summary.
 TARGET_COST_KEYS = ("rounds_to_target", "bytes_to_target", "sim_seconds_to_target")
 
-
 Rows = Sequence[Mapping[str, Any]]
 
 # Cumulative columns that every round fills, with their fields in the state of a run.
@@ -27,100 +26,6 @@ COST_FIELDS = {
 COST_BUDGET = "cost_budget"
 # Relative rounding error of summed seconds: ten rounds of 0.1 s add up to less than 1.
 _SECONDS_TOLERANCE = 1e-9
-
-
-def is_larger_better(metric: str, mode: str = "auto") -> bool:
-    """Return whether larger values are better; mode "auto" infers it from the metric's name."""
-    return bool(infer_higher_is_better(metric)) if mode == "auto" else mode == "max"
-
-
-def resolve_min_max_mode(
-    setting_name: str, column: str, mode: Mode, higher_is_better: bool | None
-) -> Mode:
-    """Return "max" or "min": whether a monitored metric column is maximized or minimized.
-
-    Args:
-        setting_name: The setting that names the column, such as "goal.metric", for the error
-            message.
-        column: Name of the column.
-        mode: The user's choice. "max" and "min" are returned unchanged, and "auto" follows
-            `higher_is_better`.
-        higher_is_better: Whether larger values of the column are better; None if that is unknown.
-
-    Raises:
-        ValueError: The mode is "auto", and the column's direction `higher_is_better` is unknown.
-    """
-    if mode == "auto" and higher_is_better is None:
-        group = setting_name.partition(".")[0]
-        raise ValueError(
-            f"{setting_name}={column}: the name does not say whether larger values are better; give"
-            f" {group}.mode=max or {group}.mode=min"
-        )
-    if mode != "auto":
-        return mode
-    return "max" if higher_is_better else "min"
-
-
-def check_min_max_mode(setting_name: str, mode: str) -> None:
-    """Raise ValueError unless `mode`, the value of `setting_name`, is auto, max or min."""
-    if mode not in get_args(Mode):
-        raise ValueError(f"{setting_name} must be auto, max or min, got {mode!r}")
-
-
-def describe_missing_set(metric_name: str, *, has_validation: bool, has_test: bool) -> str:
-    """Return how to add the test or validation set that a metric needs; "" if none is missing."""
-    if metric_name.startswith("validation_") and not has_validation:
-        return (
-            ". The run has no validation set; set dataset.validation_fraction, or pass validation="
-            " to simulate"
-        )
-    if metric_name.startswith("test_") and not has_test:
-        return ". The run has no test set; give the dataset one, or pass test= to simulate"
-    return ""
-
-
-def choose_selection_column(
-    selector: str, test_column: str, *, has_validation: bool, has_classes: bool
-) -> str:
-    """Return the validation metric by which a run selects, if the user states no metric.
-
-    Args:
-        selector: What selects, such as "goal.patience", for the error message.
-        test_column: The default metric of a plain target.
-        has_validation: Whether the run has a validation set.
-        has_classes: Whether the task has an accuracy.
-
-    Raises:
-        ValueError: Only test examples could decide.
-    """
-    column = VALIDATION_ACCURACY if has_classes else "validation_loss"
-    if test_column != Goal().column:
-        raise ValueError(
-            f"{selector} selects on validation data, but personalized models are scored only on"
-            f" the clients' test examples. State goal.metric={test_column} to select on those,"
-            " which makes that score too good, or give a fixed number of rounds"
-        )
-    if not has_validation:
-        raise ValueError(
-            f"{selector} selects on validation data, and the run has none; set"
-            " dataset.validation_fraction=0.1, or pass validation= to simulate. A deployment has"
-            f" none, and states goal.metric={column.replace('validation', 'test')} for the server's"
-            f" dataset.test, or {column.replace('validation', 'client')}_mean for the sites'"
-            " held-out rows with evaluate.clients=true; that score is then too good"
-        )
-    return column
-
-
-class KeepBest(NamedTuple):
-    """The criterion by which a run keeps the model of its best round.
-
-    Attributes:
-        column: The metric column by which rounds are compared.
-        mode: "max" if larger values are better, "min" if smaller ones are, or "auto" to infer this.
-    """
-
-    column: str
-    mode: Mode
 
 
 @dataclass(frozen=True)
@@ -164,7 +69,12 @@ class Goal:
             )
         check_number("goal.min_change", self.min_change, least=0)
         if self.column in COST_FIELDS and self.is_set:
-            _check_budget(self)
+            if self.patience is not None or self.mode == "min":
+                raise ValueError(
+                    f"goal.metric={self.column} only grows, so its goal is a budget; give"
+                    " goal.target without goal.patience and goal.mode=min"
+                )
+            check_number(f"goal.target of {self.column}", self.target, above=0)
 
     @property
     def column(self) -> str:
@@ -200,8 +110,12 @@ class Goal:
         """Return the cost of reaching the target: None values if missed, {} without a target."""
         if self.target is None:
             return {}
-        spent = (_read_costs_to_target(row) for row in rows if self.reached(row))
-        return next(spent, dict.fromkeys(TARGET_COST_KEYS))
+        for row in rows:
+            if self.reached(row):
+                total_bytes = row["uplink_bytes"] + row["downlink_bytes"]
+                costs = row["round"], total_bytes, row["sim_seconds"]
+                return dict(zip(TARGET_COST_KEYS, costs, strict=True))
+        return dict.fromkeys(TARGET_COST_KEYS)
 
     def _is_patience_exhausted(self, rows: Rows) -> bool:
         """Return whether the last `patience` evaluations brought no improvement."""
@@ -224,51 +138,90 @@ class Goal:
         return value if is_larger_better(self.column, self.mode) else -value
 
 
-def find_budget(goal: Goal) -> CostBudget | None:
-    """Return the goal's limit on time, bytes or steps; None if the goal is not a budget."""
-    if goal.column not in COST_FIELDS or goal.target is None or not goal.stop:
-        return None
-    return CostBudget(goal.column, float(goal.target))
+class KeepBest(NamedTuple):
+    """The criterion by which a run keeps the model of its best round.
 
-
-def has_spent_budget(goal: Goal, state: Any) -> bool:
-    """Return whether a run's state has reached the goal's limit on time, bytes or local steps.
-
-    The result is False if the goal sets no such limit.
+    Attributes:
+        column: The metric column by which rounds are compared.
+        mode: "max" if larger values are better, "min" if smaller ones are, or "auto" to infer this.
     """
-    budget = find_budget(goal)
-    return budget is not None and budget.is_spent(getattr(state, COST_FIELDS[budget.column]))
+
+    column: str
+    mode: Mode
 
 
-def summarize_budget(goal: Goal) -> dict[str, Any]:
-    """Return the run summary's entry for the goal's limit on time, bytes or steps; {} if none."""
-    budget = find_budget(goal)
-    return {} if budget is None else {COST_BUDGET: budget._asdict()}
+def is_larger_better(metric: str, mode: str = "auto") -> bool:
+    """Return whether larger values are better; mode "auto" infers it from the metric's name."""
+    return bool(infer_higher_is_better(metric)) if mode == "auto" else mode == "max"
 
 
-def _check_budget(goal: Goal) -> None:
-    """Validate a goal whose metric is a cumulative cost: time, bytes or local steps.
+def resolve_min_max_mode(
+    setting_name: str, column: str, mode: Mode, higher_is_better: bool | None
+) -> Mode:
+    """Return "max" or "min": whether a monitored metric column is maximized or minimized.
+
+    The mode "auto" follows `higher_is_better`, which is None if the direction is unknown.
+    `setting_name`, such as "goal.metric", and `column` are named in the error message.
 
     Raises:
-        ValueError: The target is not positive, or the goal sets `patience` or the mode "min", which
-            make no sense for a metric that only grows.
+        ValueError: The mode is "auto", and the column's direction `higher_is_better` is unknown.
     """
-    if goal.patience is not None or goal.mode == "min":
+    if mode == "auto" and higher_is_better is None:
+        group = setting_name.partition(".")[0]
         raise ValueError(
-            f"goal.metric={goal.column} only grows, so its goal is a budget; give goal.target"
-            " without goal.patience and goal.mode=min"
+            f"{setting_name}={column}: the name does not say whether larger values are better; give"
+            f" {group}.mode=max or {group}.mode=min"
         )
-    check_number(f"goal.target of {goal.column}", goal.target, above=0)
+    if mode != "auto":
+        return mode
+    return "max" if higher_is_better else "min"
 
 
-def _read_costs_to_target(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Read the rounds, total bytes and simulated seconds spent up to one row of the metrics.
+def check_min_max_mode(setting_name: str, mode: str) -> None:
+    """Raise ValueError unless `mode`, the value of `setting_name`, is auto, max or min."""
+    if mode not in get_args(Mode):
+        raise ValueError(f"{setting_name} must be auto, max or min, got {mode!r}")
 
-    The row is the one that reached the goal's target, so the keys are "rounds_to_target",
-    "bytes_to_target" and "sim_seconds_to_target".
+
+def describe_missing_set(metric_name: str, *, has_validation: bool, has_test: bool) -> str:
+    """Return how to add the test or validation set that a metric needs; "" if none is missing."""
+    if metric_name.startswith("validation_") and not has_validation:
+        return (
+            ". The run has no validation set; set dataset.validation_fraction, or pass validation="
+            " to simulate"
+        )
+    if metric_name.startswith("test_") and not has_test:
+        return ". The run has no test set; give the dataset one, or pass test= to simulate"
+    return ""
+
+
+def choose_selection_column(
+    selector: str, test_column: str, *, has_validation: bool, has_classes: bool
+) -> str:
+    """Return the validation metric by which a run selects, if the user states no metric.
+
+    `selector` names what selects, such as "goal.patience", for the error message. `test_column` is
+    the default metric of a plain target.
+
+    Raises:
+        ValueError: Only test examples could decide.
     """
-    total_bytes = row["uplink_bytes"] + row["downlink_bytes"]
-    return dict(zip(TARGET_COST_KEYS, (row["round"], total_bytes, row["sim_seconds"]), strict=True))
+    column = VALIDATION_ACCURACY if has_classes else "validation_loss"
+    if test_column != Goal().column:
+        raise ValueError(
+            f"{selector} selects on validation data, but personalized models are scored only on"
+            f" the clients' test examples. State goal.metric={test_column} to select on those,"
+            " which makes that score too good, or give a fixed number of rounds"
+        )
+    if not has_validation:
+        raise ValueError(
+            f"{selector} selects on validation data, and the run has none; set"
+            " dataset.validation_fraction=0.1, or pass validation= to simulate. A deployment has"
+            f" none, and states goal.metric={column.replace('validation', 'test')} for the server's"
+            f" dataset.test, or {column.replace('validation', 'client')}_mean for the sites'"
+            " held-out rows with evaluate.clients=true; that score is then too good"
+        )
+    return column
 
 
 class CostBudget(NamedTuple):
@@ -290,6 +243,28 @@ class CostBudget(NamedTuple):
         """Return whether a value of the column has reached the limit."""
         slack = _SECONDS_TOLERANCE * self.limit if self.column == "sim_seconds" else 0
         return cost >= self.limit - slack
+
+
+def find_budget(goal: Goal) -> CostBudget | None:
+    """Return the goal's limit on time, bytes or steps; None if the goal is not a budget."""
+    if goal.column not in COST_FIELDS or goal.target is None or not goal.stop:
+        return None
+    return CostBudget(goal.column, float(goal.target))
+
+
+def has_spent_budget(goal: Goal, state: Any) -> bool:
+    """Return whether a run's state has reached the goal's limit on time, bytes or local steps.
+
+    The result is False if the goal sets no such limit.
+    """
+    budget = find_budget(goal)
+    return budget is not None and budget.is_spent(getattr(state, COST_FIELDS[budget.column]))
+
+
+def summarize_budget(goal: Goal) -> dict[str, Any]:
+    """Return the run summary's entry for the goal's limit on time, bytes or steps; {} if none."""
+    budget = find_budget(goal)
+    return {} if budget is None else {COST_BUDGET: budget._asdict()}
 
 
 def is_budget_goal(goal: Mapping[str, Any] | None) -> bool:

@@ -1,14 +1,4 @@
-"""The interfaces of a round: the run's setup, its runtime, and its population of clients.
-
-The constants of a run that the exchange of uploads and the server's step read.
-
-Store the server state once per region when one row per client would be too large.
-
-The global models (`anchor`), the outer optimizer's state and the last broadcast have a row for each
-client, but the clients of a region have equal rows. The loop over the rounds stores them as
-`SharedRows` while only fedlocal's own code reads them. Programs always see whole stacks, with the
-same bits.
-"""
+"""The interfaces of a round: the run's setup, its runtime, and its population of clients."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Sized
@@ -43,6 +33,44 @@ from fedlocal.vectors.trees import Tree
 
 # Examples of each client per part of a full gradient; bounds the memory.
 FULL_BATCH_CHUNK_SIZE = 512
+
+
+class RoundSetup(Protocol):
+    """The constants of a run that the exchange of uploads and the server's step read.
+
+    This is the part of `Simulation` that needs neither data nor a loss; see there for the members.
+    A user's own training loop provides it too, and so shares the code of a round.
+    """
+
+    @property
+    def strategy(self) -> Strategy: ...
+    @cached_property
+    def watch(self) -> MutationMonitor: ...
+    @cached_property
+    def messages(self) -> MessageFormats: ...
+    @property
+    def start(self) -> Tensor: ...
+    @property
+    def seed(self) -> int: ...
+    @property
+    def clients(self) -> Sized: ...
+    @property
+    def population(self) -> object: ...
+    @property
+    def participation(self) -> float: ...
+    @property
+    def personal_steps(self) -> int: ...
+    @property
+    def extensions(self) -> tuple[Any, ...]: ...
+    @cached_property
+    def weight_counts(self) -> FloatArray: ...
+    @cached_property
+    def widths(self) -> IntArray: ...
+    def once[Value](self, function: Callable[[Any], Value]) -> Value: ...
+    def compute_learning_rates(self, plan: RoundPlan) -> FloatArray: ...
+    def compute_start_models(
+        self, received: Tensor, members: IntArray, round_index: int
+    ) -> Tensor: ...
 
 
 class CohortWork(NamedTuple):
@@ -278,13 +306,11 @@ def build_chunked_full_batch(
     return FullBatch(shaped, mask, key)
 
 
-# `Simulation`, which holds the population and therefore cannot be imported here.
-
-
 class Population[Run](Protocol):
     """Interface through which the server trains and evaluates the clients of a run.
 
-    It hides whether the clients are simulated in this process or run on other machines.
+    It hides whether the clients are simulated in this process or run on other machines. `Run` is
+    `Simulation`, which holds the population and therefore cannot be imported here.
     """
 
     def init(self, sim: Run) -> Tree:
@@ -355,40 +381,3 @@ class SitePopulation(ABC):
             done: Number of finished rounds.
             every: Number of rounds between evaluations.
         """
-
-
-class RoundSetup(Protocol):
-    """The part of `Simulation` that needs neither data nor a loss; see there for the members.
-
-    A user's own training loop provides it too, and so shares the code of a round.
-    """
-
-    @property
-    def strategy(self) -> Strategy: ...
-    @cached_property
-    def watch(self) -> MutationMonitor: ...
-    @cached_property
-    def messages(self) -> MessageFormats: ...
-    @property
-    def start(self) -> Tensor: ...
-    @property
-    def seed(self) -> int: ...
-    @property
-    def clients(self) -> Sized: ...
-    @property
-    def population(self) -> object: ...
-    @property
-    def participation(self) -> float: ...
-    @property
-    def personal_steps(self) -> int: ...
-    @property
-    def extensions(self) -> tuple[Any, ...]: ...
-    @cached_property
-    def weight_counts(self) -> FloatArray: ...
-    @cached_property
-    def widths(self) -> IntArray: ...
-    def once[Value](self, function: Callable[[Any], Value]) -> Value: ...
-    def compute_learning_rates(self, plan: RoundPlan) -> FloatArray: ...
-    def compute_start_models(
-        self, received: Tensor, members: IntArray, round_index: int
-    ) -> Tensor: ...

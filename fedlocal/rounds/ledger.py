@@ -115,7 +115,7 @@ def save_ledger(ledger: Ledger, path: Path) -> None:
     clients in each round, by which they can be split again.
     """
     records = ledger.records
-    columns = build_round_columns(records)
+    columns = _build_round_columns(records)
     columns |= {
         key: _concatenate_arrays([getattr(one, key) for one in records])
         for key in PER_CLIENT_FIELDS
@@ -137,7 +137,7 @@ def load_ledger(path: Path) -> Ledger:
     """
     with np.load(path) as file:
         columns = upgrade("ledger", dict(file) | {"format": int(file.get("format", 1))}, path)
-    if missing := {*build_round_columns([]), *PER_CLIENT_FIELDS} - columns.keys():
+    if missing := {*_build_round_columns([]), *PER_CLIENT_FIELDS} - columns.keys():
         raise ValueError(
             f"{path} is not a ledger: it has no {', '.join(sorted(missing))}; a run's ledger is"
             " ledger.npz in its folder"
@@ -156,7 +156,7 @@ def pack_records(
     An array that consecutive rounds share is stored once, so the checkpoint of a long run stays
     small and fast to write. `previous` is the record before these, if that is stored already.
     """
-    columns = build_round_columns(records)
+    columns = _build_round_columns(records)
     for key in PER_CLIENT_FIELDS:
         arrays = [getattr(one, key) for one in records]
         is_new = [
@@ -180,7 +180,7 @@ def unpack_records(
     return list(_iterate_records(columns, members))
 
 
-def build_round_columns(records: Sequence[RoundRecord]) -> dict[str, Any]:
+def _build_round_columns(records: Sequence[RoundRecord]) -> dict[str, Any]:
     """Convert the records' per-round fields, without the per-client ones, to named arrays.
 
     The arrays are "round_index", "members" (number of clients), "overlapped" and "lasts" (bounds on
@@ -206,10 +206,8 @@ def _iterate_records(
 ) -> Iterator[RoundRecord]:
     """Yield one `RoundRecord` per round from the arrays of a saved ledger or checkpoint.
 
-    Args:
-        columns: Arrays of the per-round fields, such as "round_index", by name.
-        client_arrays: Four sequences with one array per round: the client ids, their local steps,
-            their uplink bytes and their downlink bytes.
+    `columns` holds the per-round fields, such as "round_index". `client_arrays` has a sequence with
+    one array per round for each of `PER_CLIENT_FIELDS`.
     """
     rounds = (columns[key].tolist() for key in ("round_index", "overlapped", "lasts"))
     delays = columns.get("delay", np.zeros_like(columns["round_index"])).tolist()

@@ -115,7 +115,7 @@ class PoissonCohorts(Cohorts):
 
     def curve(self, noise: float, delta: float) -> EpsilonCurve:
         # In a full cohort a client takes the place of another one, which moves the sum by 2 C.
-        unsampled = build_unamplified_epsilon_curve(
+        unsampled = _build_unamplified_epsilon_curve(
             noise if self._max_cohort_size is None else noise / 2, delta
         )
         if self._has_full_participation or noise < MIN_PLD_NOISE:
@@ -170,7 +170,7 @@ class FixedSizeCohorts(CohortsOfOneSize):
         return EXACT_ACCOUNTANT if self.size == self.num_clients else RDP_ACCOUNTANT
 
     def curve(self, noise: float, delta: float) -> EpsilonCurve:
-        unsampled = build_unamplified_epsilon_curve(noise / 2, delta)
+        unsampled = _build_unamplified_epsilon_curve(noise / 2, delta)
         if self.size == self.num_clients:
             return unsampled
         from dp_accounting import (
@@ -214,7 +214,7 @@ class KnownCohorts(CohortsOfOneSize):
         return f"{self.name}, with public cohorts (no amplification by sampling)"
 
     def curve(self, noise: float, delta: float) -> EpsilonCurve:
-        return build_unamplified_epsilon_curve(noise, delta)
+        return _build_unamplified_epsilon_curve(noise, delta)
 
 
 class PrivacyCost(NamedTuple):
@@ -339,12 +339,8 @@ def _build_privacy_loss_composer(round_distribution: Any) -> Callable[[int], Any
     return compose
 
 
-def build_unamplified_epsilon_curve(noise_multiplier: float, delta: float) -> EpsilonCurve:
-    """Return a function from the number of rounds to epsilon, without amplification by sampling.
-
-    Each round counts as one Gaussian mechanism with the noise multiplier `noise_multiplier`, so
-    this epsilon is an upper bound for any sampling.
-    """
+def _build_unamplified_epsilon_curve(noise_multiplier: float, delta: float) -> EpsilonCurve:
+    """Return epsilon by rounds without amplification, which is an upper bound for any sampling."""
     return lambda rounds: compute_gaussian_epsilon(noise_multiplier, rounds, delta)
 
 
@@ -403,14 +399,7 @@ def calibrate_noise(epsilon: float, cohorts: Cohorts, delta: float, rounds: int)
                 " epsilon of 10 or less, or give privacy.noise"
             )
     exponent: Any = brentq(excess, low, high, xtol=1e-5) if low < high else low
-    return _round_up_to_four_digits(exp(exponent) * (1 + 2e-5))
-
-
-def _round_up_to_four_digits(value: float) -> float:
-    """Round up to four significant digits.
-
-    >>> _round_up_to_four_digits(0.643512)
-    0.6436
-    """
-    scale = 10 ** (NOISE_DIGITS - 1 - floor(log10(value)))
-    return ceil(value * scale) / scale
+    noise = exp(exponent) * (1 + 2e-5)
+    # Round up to `NOISE_DIGITS` significant digits.
+    scale = 10 ** (NOISE_DIGITS - 1 - floor(log10(noise)))
+    return ceil(noise * scale) / scale

@@ -13,7 +13,6 @@ from abc import ABC, abstractmethod
 from time import perf_counter
 
 import numpy as np
-from torch import Tensor
 
 from fedlocal.rounds.asynchronous import (
     ClientExchange,
@@ -29,7 +28,7 @@ from fedlocal.rounds.clock.arrivals import Event, EventKind, StoredClock
 from fedlocal.rounds.cohorts.cohort import plan_local_steps
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
+from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.machine.device import read_synchronized_time
 from fedlocal.utils.run_warnings import get_logger
@@ -137,9 +136,6 @@ def _apply_events_until_arrival(
     """Process an asynchronous run's events until a client's update arrives, and apply that update.
 
     The events before the arrival send or abandon training requests.
-
-    Returns:
-        The run's next state, and the record of that client's download, local steps and upload.
     """
     began = perf_counter()
     while True:
@@ -150,10 +146,14 @@ def _apply_events_until_arrival(
             break
         apply_event = record_sent_request if event.kind is EventKind.DISPATCH else _abandon_request
         state = apply_event(sim, state, event)
-    state, upload, noise = _fetch_or_replay_update(sim, state, event.client)
+    # The reply has arrived; a replay computes it by training now.
+    clients, answers = sim.population.train(sim, *rebuild_pending_request(state, event.client))
+    assert answers.uploads is not None
     seconds = read_synchronized_time(sim.start.device) - began
-    state = state._replace(training_seconds=state.training_seconds + seconds)
-    state, exchange, has_stepped = apply_async_update(sim, state, event.client, upload, noise)
+    state = state._replace(clients=clients, training_seconds=state.training_seconds + seconds)
+    state, exchange, has_stepped = apply_async_update(
+        sim, state, event.client, answers.uploads, answers.noise
+    )
     return record_arrival(state, event.client, has_stepped), exchange
 
 
@@ -181,20 +181,6 @@ def _warn_of_step_mismatch(sim: Simulation) -> None:
         "this run takes other numbers of local steps than the run whose order it follows, so"
         " sim_seconds does not describe it; check H, batch_size and the clients' data"
     )
-
-
-def _fetch_or_replay_update(
-    sim: Simulation, state: RunState, client: int
-) -> tuple[RunState, Upload, Tensor]:
-    """Fetch the update of a client whose reply has arrived; a replay computes it by training now.
-
-    Returns:
-        The run's state with the client's new state, the client's upload, and the uniform random
-        numbers with which the upload was compressed.
-    """
-    clients, answers = sim.population.train(sim, *rebuild_pending_request(state, client))
-    assert answers.uploads is not None
-    return state._replace(clients=clients), answers.uploads, answers.noise
 
 
 def _abandon_request(sim: Simulation, state: RunState, event: Event) -> RunState:

@@ -1,4 +1,8 @@
-"""The server's part of a round: decode the updates, aggregate them, and take the outer step."""
+"""The server's part of a round: decode the updates, aggregate them, and take the outer step.
+
+The components that do this receive a `Round`, which holds the cohort's weights, steps and learning
+rates. `build_round_info` builds it.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -134,18 +138,8 @@ def apply_updates(
 ) -> tuple[ServerState, Tree]:
     """Aggregate decoded updates, take the server optimizer's step, and encode the next broadcast.
 
-    Args:
-        strategy: Strategy of the run.
-        state: State of the server before the round.
-        updates: The decoded updates of S clients, with the other values that they uploaded.
-        clients: Ids of these clients, [S].
-        downlink_noise: Uniform random numbers for compressing the broadcast of each of the A global
-            models, [A, m].
-        info: The clients' aggregation weights, local steps and learning rate.
-
-    Returns:
-        The server's next state, and the encoded change of the global models. The change is () if
-        the server takes no step yet, or clients must receive the full model.
+    `updates` also has the other values that the clients uploaded. The remaining arguments and the
+    result are those of `run_server_round`.
     """
     anchor = cast(Tree, state.anchor)
     if not isinstance(anchor, SharedRows):
@@ -174,22 +168,10 @@ def _aggregate_and_step(
     downlink_noise: Tensor,
     info: Round,
 ) -> tuple[ServerState, Tree]:
-    """Aggregate the updates with `mix`, take the server optimizer's step, and encode the broadcast.
+    """Screen and aggregate the updates, take the server's step, and encode the broadcast.
 
-    Before that, the aggregation rule may screen the updates, as robust rules do.
-
-    Args:
-        strategy: Strategy of the run.
-        mix: The aggregation rule's `mix`, or its `mix_regions` if `state` has one model per region.
-        state: State of the server before the round.
-        updates: The decoded updates of S clients, with the other values that they uploaded.
-        clients: Ids of these clients, [S].
-        downlink_noise: Uniform random numbers for compressing the broadcast of each global model.
-        info: The clients' aggregation weights, local steps and learning rate.
-
-    Returns:
-        The server's next state, and the encoded change of the global models. The change is () if
-        the server takes no step yet, or clients must receive the full model.
+    `mix` is the aggregation rule's `mix`, or its `mix_regions` if `state` has one model per region.
+    The other arguments and the result are those of `apply_updates`.
     """
     updates, mixing_state = strategy.mixing.screen(state.mixing, updates, info)
     info = strategy.mixing.screen_info(info)
@@ -244,13 +226,7 @@ def _average_buffers(buffers: Tree, weights: Tensor) -> Tree:
 def _check_aggregation_result(
     result: Any, strategy: Strategy, info: Round
 ) -> tuple[Tensor | None, Tree]:
-    """Check that an aggregation rule's `mix` returned a pair, and return it as (update, state).
-
-    The update is the change of the global model, or None if the server takes no step.
-
-    Raises:
-        HookError: `result` is not a pair. The message names the strategy's rule and the round.
-    """
+    """Return `mix`'s result as (update or None, state); raise HookError unless it is a pair."""
     is_sequence = isinstance(result, tuple | list)
     if is_sequence and len(result) == 2:
         return result[0], result[1]
@@ -273,14 +249,9 @@ def _encode_broadcast(
 ) -> tuple[Tree, Tree, Tensor]:
     """Compress the change of the A global models for the broadcast to the clients.
 
-    Args:
-        downlink: The downlink compressor.
-        state: State of that compressor.
-        server_step: The change that the server's optimizer has computed, [A, P].
-        noise: Uniform random numbers for the compressor, [A, m].
-        updates: The clients' decoded updates, [S, P], for a compressor that forwards them.
-        clients: Ids of these clients, [S].
-        info: The clients' aggregation weights, local steps and learning rate.
+    `server_step` [A, P] is the change that the server's optimizer has computed, and `noise` [A, m]
+    holds uniform random numbers. Some compressors forward the decoded `updates` [S, P] of the
+    `clients` [S].
 
     Returns:
         The message, the compressor's next state, and the decoded change of the global models. The
@@ -340,7 +311,17 @@ def build_round_info(
     effective_lrs = compute_effective_correction_lrs(
         sim.strategy.inner, sim.strategy.correction, torch.tensor(lrs)
     )
-    weights, scale = _compute_aggregation_weights(sim, plan, members, steps)
+    weights = sim.strategy.mixing.weigh(torch.as_tensor(sim.weight_counts[members]), steps)
+    scale = 1.0
+    if len(plan.factors):
+        # The sampler reports its probabilities, so these are importance weights.
+        factors = torch.as_tensor(plan.factors[np.isin(plan.invited, members)])
+        weights = factors / factors.sum()
+        scale = float(plan.factors.sum())
+    if is_example_weighted(sim.strategy.correction):
+        fraction = float(sim.weight_counts[members].sum() / sim.weight_counts.sum())
+    else:
+        fraction = len(members) / len(sim.clients)
 
     def to_run_tensor(value: Any) -> Tensor:
         # With a dtype: a Python number would be rounded to float32 first.
@@ -359,7 +340,7 @@ def build_round_info(
         round_index=plan.round_index,
         read=start_models,
         weights=to_run_tensor(weights),
-        fraction=_compute_cohort_fraction(sim, members),
+        fraction=fraction,
         lr=to_run_tensor(average_learning_rates(lrs)),
         steps=to_run_tensor(steps),
         step_sums=to_run_tensor(torch.cumsum(effective_lrs, 0)[torch.from_numpy(shared_steps - 1)]),
@@ -368,34 +349,6 @@ def build_round_info(
         staleness=like.new_full((len(members),), get_round_staleness(sim)),
         batch_sizes=to_run_tensor(sim.widths[members]),
     )
-
-
-def _compute_aggregation_weights(
-    sim: RoundSetup, plan: RoundPlan, members: IntArray, steps: Tensor
-) -> tuple[Tensor, float]:
-    """Return the weights [S] of the clients `members`, and a factor for their aggregated update.
-
-    Usually the aggregation rule derives the weights from the clients' example counts and numbers of
-    local `steps`, and the factor is 1. If the sampler reports its probabilities, the weights are
-    the normalized importance weights `plan.factors`, and the factor is the sum of `plan.factors`.
-    """
-    counts = torch.as_tensor(sim.weight_counts[members])
-    weights = sim.strategy.mixing.weigh(counts, steps)
-    if len(plan.factors) == 0:
-        return weights, 1.0
-    factors = torch.as_tensor(plan.factors[np.isin(plan.invited, members)])
-    return factors / factors.sum(), float(plan.factors.sum())
-
-
-def _compute_cohort_fraction(sim: RoundSetup, members: IntArray) -> float:
-    """Return the fraction of all clients that the clients `members` make up.
-
-    If the strategy's gradient correction weights clients by their examples, return their fraction
-    of all examples instead.
-    """
-    if is_example_weighted(sim.strategy.correction):
-        return float(sim.weight_counts[members].sum() / sim.weight_counts.sum())
-    return len(members) / len(sim.clients)
 
 
 def reweight_by_target_counts(sim: RoundSetup, info: Round, uploads: Upload) -> Round:

@@ -1,15 +1,7 @@
-"""Run one synchronous or asynchronous round, time it, and explain its memory errors.
-
-Time a strategy as a barrier if its communication cannot overlap with the local steps.
-
-Messages overlap with the local steps where a round begins without the result of the one before.
-Most built-in aggregation rules apply a round's updates at its end, and the next round waits.
-Custom rules have the timing that they are given, unless their `switches` say more.
-"""
+"""Run one round with the strategy's timing, measure it, and explain its memory errors."""
 
 import sys
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import replace
 from math import ceil
 from pathlib import Path
@@ -35,12 +27,6 @@ from fedlocal.vectors.trees import leaves
 
 log = get_logger(__name__)
 
-ROUND_FUNCTIONS = {
-    Timing.BARRIER: run_synchronous_round,
-    Timing.OVERLAPPED: run_synchronous_round,
-    Timing.ASYNCHRONOUS: run_asynchronous_round,
-}
-
 
 def run_next_round(
     sim: Simulation, progress: Progress, may_free_client_states: bool
@@ -54,62 +40,38 @@ def run_next_round(
     Returns:
         The run's next state, the round's row of metrics, and its record of steps and bytes.
     """
-    with (
-        explain_memory_errors(sim),
-        _allow_state_release(progress) if may_free_client_states else nullcontext(),
-    ):
-        return run_single_round(sim, progress.state)
-
-
-def _allow_state_release(progress: Progress) -> AbstractContextManager[None]:
-    """Return a context in which a round may free the client states of `progress` to save memory.
-
-    The context does nothing if these states are also kept as those of the best round.
-    """
     table = progress.state.clients
-    best = progress.best
-    is_best = best is not None and best.state.clients is table
-    return table.expendable() if isinstance(table, ClientTable) and not is_best else nullcontext()
+    is_best = progress.best is not None and progress.best.state.clients is table
+    may_free = may_free_client_states and isinstance(table, ClientTable) and not is_best
+    try:
+        with table.expendable() if may_free else nullcontext():
+            return run_single_round(sim, progress.state)
+    except Exception as error:
+        if is_out_of_memory(error):
+            error.add_note(_describe_memory_use(sim))
+        raise
 
 
 def run_single_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
-    """Run one synchronous or asynchronous round from `state`, and measure its wall-clock time.
-
-    Returns:
-        The run's next state, the round's row of metrics, and its record of steps and bytes.
-    """
+    """Run one round from `state` and measure its wall-clock time; see `run_next_round`."""
     began = perf_counter()
     # Making the runner calls `init` of the components, which may set their attributes.
     _ = sim.runner
     number = state.round_index + 1
     sim.tracing.begin_round(number, number == sim.rounds, get_eager_fallback_reason(state))
-    run_round = (
-        run_round_in_arrival_order
-        if uses_real_arrival_order(sim)
-        else ROUND_FUNCTIONS[sim.strategy.timing]
-    )
+    if uses_real_arrival_order(sim):
+        run_round = run_round_in_arrival_order
+    elif sim.strategy.timing is Timing.ASYNCHRONOUS:
+        run_round = run_asynchronous_round
+    else:
+        run_round = run_synchronous_round
     with sim.watch.observe():
         after, row, record = run_round(sim, state)
     row["wall_seconds"] = state.wall_seconds + perf_counter() - began
     return sim.tracing.store_reason(after)._replace(wall_seconds=row["wall_seconds"]), row, record
 
 
-@contextmanager
-def explain_memory_errors(sim: Simulation) -> Iterator[None]:
-    """Context manager that adds a note on the run's memory use to an out-of-memory error.
-
-    The note gives the sizes of models, batches and client states, and the settings that reduce
-    them.
-    """
-    try:
-        yield
-    except Exception as error:
-        if is_out_of_memory(error):
-            error.add_note(describe_memory_use(sim))
-        raise
-
-
-def describe_memory_use(sim: Simulation) -> str:
+def _describe_memory_use(sim: Simulation) -> str:
     """Describe the memory use of a round in one sentence."""
     from rich.filesize import decimal
 
@@ -138,9 +100,14 @@ def disable_unsupported_overlap(strategy: Strategy) -> Strategy:
 
     Overlapped timing hides communication behind the local steps. This is impossible if each round
     needs the previous round's aggregate, so such a strategy gets synchronous (barrier) timing, with
-    a warning. Any other strategy is returned unchanged.
+    a warning. Unless its `switches` say otherwise, a built-in rule waits and a custom one does not.
     """
-    if strategy.timing is not Timing.OVERLAPPED or not _is_aggregation_blocking(strategy):
+    if strategy.timing is not Timing.OVERLAPPED:
+        return strategy
+    if (waits := strategy.mixing.switches.waits) is None:
+        file = Path(getattr(sys.modules[type(strategy.mixing).__module__], "__file__", None) or "")
+        waits = any(INSTALL_ROOT / name in file.parents for name in ("fedlocal", "strategies"))
+    if not waits:
         return strategy
     log.warning(
         "timing=overlapped is timed as a barrier: mixing=%s applies the updates of a round at its"
@@ -148,15 +115,3 @@ def disable_unsupported_overlap(strategy: Strategy) -> Strategy:
         type(strategy.mixing).__name__,
     )
     return replace(strategy, timing=Timing.BARRIER)
-
-
-def _is_aggregation_blocking(strategy: Strategy) -> bool:
-    """Return whether a round must wait for the aggregation of the previous round.
-
-    An aggregation rule may declare the answer. Without a declaration, the result is True for a
-    built-in rule and False for a user-defined one.
-    """
-    if (waits := strategy.mixing.switches.waits) is not None:
-        return waits
-    file = Path(getattr(sys.modules[type(strategy.mixing).__module__], "__file__", None) or "")
-    return any(INSTALL_ROOT / package in file.parents for package in ("fedlocal", "strategies"))

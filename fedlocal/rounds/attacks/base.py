@@ -72,11 +72,8 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
         >>> SignFlip(clients=range(8)).names
         'clients 0, 1, 2, 3, 4 and 3 more'
         """
-        more = (
-            f" and {len(self.ids) - MAX_LISTED_CLIENTS} more"
-            if len(self.ids) > MAX_LISTED_CLIENTS
-            else ""
-        )
+        unlisted = len(self.ids) - MAX_LISTED_CLIENTS
+        more = f" and {unlisted} more" if unlisted > 0 else ""
         noun = "clients" if len(self.ids) > 1 else "client"
         first_ids = ", ".join(map(str, self.ids[:MAX_LISTED_CLIENTS]))
         return f"{noun} {first_ids}{more}"

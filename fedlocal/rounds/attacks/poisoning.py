@@ -1,4 +1,8 @@
-"""The built-in attacks: data poisoning and model poisoning."""
+"""The built-in attacks: data poisoning and model poisoning.
+
+In `LabelFlip` and `Backdoor`, Byzantine clients train on modified examples. In the other attacks
+they send forged updates.
+"""
 
 from dataclasses import dataclass
 from math import inf
@@ -53,19 +57,19 @@ class LabelFlip(DataAttack):
                 check_integer(f"attack.{key}", getattr(self, key), 0)
 
     def poison(self, x: Tensor, y: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
-        largest_label = find_largest_label(y, self)
+        largest_label = _find_largest_label(y, self)
         labels = y[rows]
         if self.source is None or self.target is None:
             # Negative targets are ignored by losses.
             return x[rows], torch.where(
                 labels >= 0, (largest_label - labels.long()).to(y.dtype), labels
             )
-        check_attack_label("source", self.source, largest_label)
-        check_attack_label("target", self.target, largest_label)
+        _check_attack_label("source", self.source, largest_label)
+        _check_attack_label("target", self.target, largest_label)
         return x[rows], torch.where(labels == self.source, self.target, labels).to(y.dtype)
 
 
-def find_largest_label(y: Tensor, attack: DataAttack) -> int:
+def _find_largest_label(y: Tensor, attack: DataAttack) -> int:
     """Return the largest class label in the targets `y`; `attack` is only named in the error.
 
     Raises:
@@ -79,7 +83,7 @@ def find_largest_label(y: Tensor, attack: DataAttack) -> int:
     return int(y.max())
 
 
-def check_attack_label(setting_name: str, label: int, largest_label: int) -> None:
+def _check_attack_label(setting_name: str, label: int, largest_label: int) -> None:
     """Raise ValueError if `label`, the value of the setting `attack.<key>`, is too large."""
     if label > largest_label:
         raise ValueError(
@@ -147,7 +151,7 @@ class Backdoor(DataAttack, UpdateAttack):
                 f" [C, H, W], but an example has shape {list(x.shape[1:])}; use images (digits:"
                 " dataset.flat=false model=cnn) or another attack"
             )
-        check_attack_label("target", self.target, find_largest_label(y, self))
+        _check_attack_label("target", self.target, _find_largest_label(y, self))
         return self._add_trigger(x[rows], x), torch.full_like(y[rows], self.target)
 
     def wanted(self, x: Tensor, test_x: Tensor, test_y: Tensor) -> tuple[Tensor, Tensor]:
@@ -273,19 +277,19 @@ class ALIE(UpdateAttack):
             check_number("attack.z", self.z, "; null uses the value from the paper", least=0)
 
     def forge(self, state: Tree, known: Overheard) -> tuple[Tensor, Tree]:
-        z = compute_alie_z(len(known.honest), len(known.own)) if self.z is None else self.z
+        z = _compute_alie_z(len(known.honest), len(known.own)) if self.z is None else self.z
         deviation = known.honest.std(0, correction=0)
         return (known.honest.mean(0) - z * deviation).unsqueeze(0), state
 
 
-def compute_alie_z(num_honest: int, num_byzantine: int) -> float:
+def _compute_alie_z(num_honest: int, num_byzantine: int) -> float:
     """Return the ALIE paper's z for these numbers of honest and Byzantine clients.
 
     It is the largest shift, in standard deviations and at least 0, at which the attackers and the
     honest updates that lie further from the mean still form a majority.
 
-    >>> round(compute_alie_z(26, 24), 4), round(compute_alie_z(20, 5), 4), compute_alie_z(8, 2)
-    (1.4261, 0.2533, 0.0)
+    >>> [round(_compute_alie_z(*counts), 4) for counts in ((26, 24), (20, 5), (8, 2))]
+    [1.4261, 0.2533, 0.0]
     """
     # Honest clients that are needed for a majority.
     supporters = max(1, (num_honest + num_byzantine) // 2 + 1 - num_byzantine)
@@ -332,20 +336,13 @@ class MinMax(UpdateAttack):
         if not bool(p.any()):
             return mean.unsqueeze(0), state
         p = p / l2_norm(p)
-        return (mean + _find_min_max_scale(honest, mean, p) * p).unsqueeze(0), state
-
-
-def _find_min_max_scale(honest_updates: Tensor, mean: Tensor, p: Tensor) -> Tensor:
-    """Return the largest step gamma >= 0 of the min-max attack along the unit vector p [P].
-
-    The distance of mean + gamma p to each of the honest updates [n, P] must not exceed the largest
-    distance between two of them. Each update bounds gamma by the larger root of a quadratic.
-    """
-    squared_diameter = compute_squared_distances(honest_updates).max().to(honest_updates)
-    offsets = mean - honest_updates
-    projections = offsets @ p
-    roots = (projections.square() + squared_diameter - offsets.square().sum(1)).clamp(min=0).sqrt()
-    return (roots - projections).min().clamp(min=0)
+        # Each honest update bounds gamma by the larger root of a quadratic.
+        squared_diameter = compute_squared_distances(honest).max().to(honest)
+        offsets = mean - honest
+        projections = offsets @ p
+        discriminants = projections.square() + squared_diameter - offsets.square().sum(1)
+        gamma = (discriminants.clamp(min=0).sqrt() - projections).min().clamp(min=0)
+        return (mean + gamma * p).unsqueeze(0), state
 
 
 class MimicState(NamedTuple):

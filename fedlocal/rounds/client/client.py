@@ -1,12 +1,11 @@
-"""A client's round. Its messages, work and states are in `run_state.py`.
+"""A client's initial state and its round. Its messages, work and states are in `run_state.py`.
 
-It is written for a single client; the vmapped runtime batches it over many. The state before the
-first round comes from `client_init.py`, and each step is taken in `local_step.py`.
+The round is written for a single client; the vmapped runtime batches it over many. Each step is
+taken in `local_step.py`.
 
-Optimizer state that every round resets to zero, which training therefore need not store.
-
-A simulation stores it for its result, unless it is large. Large simulations and Flower nodes
-have () in its place. A state keeps its form from round to round.
+If every round resets the optimizer's state to zero, training need not store that state. A
+simulation stores it for its result, unless it is large. Large simulations and Flower nodes have ()
+in its place. A state keeps its form from round to round.
 """
 
 from dataclasses import dataclass
@@ -108,13 +107,24 @@ class Client:
     ) -> tuple[RoundStart, LocalState]:
         """Receive the broadcast; return the constants and initial variables of the local steps."""
         strategy = self.strategy
-        if self._resets_optimizer and lacks_optimizer_state(state):
-            state = add_optimizer_state(state, strategy.inner, broadcast.model)
+        if self._resets_optimizer and _lacks_optimizer_state(state):
+            state = _add_optimizer_state(state, strategy.inner, broadcast.model)
         received, public_copy = strategy.mixing.begin(state.mixing, broadcast.model)
         personal = self._begin_personal(state.personal, broadcast, received)
-        context = self._build_loss_context(state, received, personal, work)
+        context: Tree = ()
+        if self.gradients.in_context:
+            context = ClientContext(received, state.previous, personal.parts, work.label_counts)
         companion, start = self._begin_companion(state.companion, received, personal, work, context)
-        gradient, loss = self._evaluate_full_batch(start, personal.parts, work, context)
+        gradient: Tree = ()
+        loss: Tree = ()
+        if strategy.correction.reads_all_data:
+            gradient = compute_full_gradient(
+                self.gradients, start, personal.parts, work.full_batch, context
+            )
+        if strategy.mixing.reads_losses:
+            loss = compute_full_loss(
+                self.gradients, start, personal.parts, work.full_batch, context
+            )
         correction = strategy.correction.begin(
             state.correction, start, broadcast.correction, gradient
         )
@@ -192,9 +202,7 @@ class Client:
 
         if self._reads_public_copy:
             public_copy = public_copy + strategy.uplink.decode(message, noise, start.shape[0])
-        correction = (
-            local.correction if self.strategy.correction.updates_state else at_start.correction
-        )
+        correction = local.correction if strategy.correction.updates_state else at_start.correction
         correction, correction_report = strategy.correction.end(
             correction, start, public_copy, self._sum_effective_lrs(work), control
         )
@@ -216,16 +224,19 @@ class Client:
             start_loss=at_start.loss,
             targets=targets,
         )
+        companion = local.companion
+        if strategy.companion is not None:
+            companion = companion._replace(state=strategy.companion.end(companion.state, local.x))
         next_state = ClientState(
             inner=local.inner,
             correction=correction,
             uplink=uplink,
             mixing=mixing_state,
             personal=local.personal if keeps_buffers else local.personal._replace(buffers=()),
-            companion=self._end_companion(local),
+            companion=companion,
             previous=() if is_absent(state.previous) else local.x,
         )
-        if self._resets_optimizer and lacks_optimizer_state(state):
+        if self._resets_optimizer and _lacks_optimizer_state(state):
             next_state = drop_optimizer_state(next_state)
         return next_state, upload
 
@@ -258,14 +269,6 @@ class Client:
     @cached_property
     def _resets_optimizer(self) -> bool:
         return resets_optimizer_each_round(self.strategy)
-
-    def _build_loss_context(
-        self, state: ClientState, received: Tensor, personal: PersonalState, work: PaddedWork
-    ) -> Tree:
-        """Return the client context that the loss reads; () if the loss reads none."""
-        if not self.gradients.in_context:
-            return ()
-        return ClientContext(received, state.previous, personal.parts, work.label_counts)
 
     def _begin_companion(
         self,
@@ -301,18 +304,6 @@ class Client:
             return personal
         return personal._replace(buffers=broadcast.buffers)
 
-    def _evaluate_full_batch(
-        self, x: Tensor, parts: LocalParts, work: PaddedWork, context: Tree
-    ) -> tuple[Tree, Tree]:
-        """Return the full-batch gradient [P] and loss [] at x; each is () if nothing reads it."""
-        gradient: Tree = ()
-        loss: Tree = ()
-        if self.strategy.correction.reads_all_data:
-            gradient = compute_full_gradient(self.gradients, x, parts, work.full_batch, context)
-        if self.strategy.mixing.reads_losses:
-            loss = compute_full_loss(self.gradients, x, parts, work.full_batch, context)
-        return gradient, loss
-
     def _compute_update(self, at_start: RoundStart, local: LocalState) -> Tensor:
         """Return the vector [P] that the upload encodes."""
         if self._sends_gradients:
@@ -333,13 +324,6 @@ class Client:
         applied_lrs = lrs if is_absent(active) else torch.where(active, lrs, 0.0)
         return torch.cumsum(applied_lrs, 0)[-1]
 
-    def _end_companion(self, local: LocalState) -> Tree:
-        """Return the personalized model's state for the next round; () without such a model."""
-        companion = self.strategy.companion
-        if companion is None:
-            return local.companion
-        return local.companion._replace(state=companion.end(local.companion.state, local.x))
-
 
 def encode_start_model(
     strategy: Strategy,
@@ -350,14 +334,9 @@ def encode_start_model(
 ) -> EarlyMessage:
     """Encode the model from which a client starts a round, so that it is sent during training.
 
-    The aggregation rule must not need the trained model (`SendsStartModel`).
-
-    Args:
-        strategy: The run's strategy.
-        state: The client's state before the round.
-        broadcast: The message that the client has received for this round.
-        progress: The number of the round's local steps, and the sum of their learning rates.
-        noise: Uniform random numbers for stochastic compression.
+    The aggregation rule must not need the trained model (`SendsStartModel`). `progress` holds the
+    number of the round's local steps and the sum of their learning rates, and `noise` the uniform
+    random numbers for stochastic compression.
     """
     start, public_copy = strategy.mixing.begin(state.mixing, broadcast.model)
     update = strategy.mixing.transmitted_model(start, start) - public_copy
@@ -377,15 +356,8 @@ def _encode_update(
 ) -> tuple[Tree, Tree]:
     """Compress a client's update; return the message and the compressor's next state.
 
-    Args:
-        strategy: Strategy whose uplink compressor is used.
-        update: The vector to compress, [P].
-        compressor_state: The compressor's state on this client, such as an error feedback residual.
-        steps_and_lr_sum: The number of the round's local steps, and the sum of their learning
-            rates.
-        correction_broadcast: The server's broadcast for the gradient correction, which some
-            compressors read.
-        compression_noise: Uniform random numbers for stochastic compression.
+    `update` is [P], and `compression_noise` holds uniform random numbers. Some compressors read the
+    server's broadcast for the gradient correction, or the round's steps and learning rates.
     """
     compressor_state = strategy.uplink.observe(compressor_state, *steps_and_lr_sum)
     return bind_uplink_control(strategy.uplink, correction_broadcast).encode(
@@ -420,40 +392,19 @@ def init_client(
         keeps_buffers: Whether the model's buffers stay on the client instead of being averaged.
         keeps_previous_model: Whether the loss reads the client's previous model.
     """
-    return ClientState(
-        inner=() if strategy.sends_gradients else strategy.inner.init(x),
-        correction=strategy.correction.init(x),
-        uplink=strategy.uplink.init(x),
-        mixing=strategy.mixing.memory(x),
-        personal=_init_personal_state(strategy, parts, keeps_buffers),
-        companion=_init_personalized_state(strategy.companion, x, parts),
-        previous=x if keeps_previous_model else (),
-    )
-
-
-def _init_personalized_state(companion: Companion | None, x: Tensor, parts: LocalParts) -> Tree:
-    """Return the initial state of the personalized model that a client keeps for itself.
-
-    Args:
-        companion: The strategy's personalization component; with None the state is ().
-        x: Initial shared parameters, [P].
-        parts: Holds the initial buffers, which a personalized model keeps if it takes local steps.
-    """
-    if companion is None:
-        return ()
-    takes_steps = type(companion).step is not Companion.step
-    return CompanionState(companion.init(x), parts.buffers if takes_steps else ())
-
-
-def _init_personal_state(
-    strategy: Strategy, parts: LocalParts, keeps_buffers: bool
-) -> PersonalState:
-    """Return a client's initial personal (never uploaded) parameters and their optimizer state.
-
-    With `keeps_buffers`, the state also holds the model's buffers, such as BatchNorm statistics.
-    """
-    optimizer_state = () if is_absent(parts.personal) else strategy.inner.init(parts.personal)
-    return PersonalState(parts.personal, optimizer_state, parts.buffers if keeps_buffers else ())
+    inner = () if strategy.sends_gradients else strategy.inner.init(x)
+    correction = strategy.correction.init(x)
+    uplink = strategy.uplink.init(x)
+    mixing = strategy.mixing.memory(x)
+    personal_inner = () if is_absent(parts.personal) else strategy.inner.init(parts.personal)
+    personal = PersonalState(parts.personal, personal_inner, parts.buffers if keeps_buffers else ())
+    companion: Tree = ()
+    if strategy.companion is not None:
+        # A personalized model keeps its own buffers only if it takes local steps.
+        takes_steps = type(strategy.companion).step is not Companion.step
+        companion = CompanionState(strategy.companion.init(x), parts.buffers if takes_steps else ())
+    previous = x if keeps_previous_model else ()
+    return ClientState(inner, correction, uplink, mixing, personal, companion, previous)
 
 
 def resets_optimizer_each_round(strategy: Strategy) -> bool:
@@ -469,20 +420,13 @@ def drop_optimizer_state(state: ClientState) -> ClientState:
     return state._replace(inner=(), personal=state.personal._replace(inner=()))
 
 
-def lacks_optimizer_state(state: ClientState) -> bool:
-    """Return whether a client stores no optimizer state for its shared or personal parameters.
-
-    The state may be omitted to save memory if every round resets the optimizer anyway.
-    """
+def _lacks_optimizer_state(state: ClientState) -> bool:
+    """Return whether a client stores no optimizer state for its shared or personal parameters."""
     return is_absent(state.inner) and is_absent(state.personal.inner)
 
 
-def add_optimizer_state(state: ClientState, optimizer: InnerOptimiser, x: Tensor) -> ClientState:
-    """Return a client's state with a newly initialized state of the optimizer `optimizer`.
-
-    It is added for the shared parameters, whose shape and dtype `x` [P] gives, and for any personal
-    parameters.
-    """
+def _add_optimizer_state(state: ClientState, optimizer: InnerOptimiser, x: Tensor) -> ClientState:
+    """Return a client's state with new optimizer state for `x` [P] and any personal parameters."""
     personal = state.personal
     if not is_absent(personal.params):
         personal = personal._replace(inner=optimizer.init(personal.params))
@@ -495,19 +439,13 @@ def add_optimizer_state_if_small(
     """Add optimizer state to a client's initial state, if storing it for all clients is cheap.
 
     This concerns strategies that reset the optimizer in every round: they store its state only to
-    show it in the run's result. With other strategies `state` is returned unchanged.
-
-    Args:
-        state: The initial state of one client.
-        strategy: The run's strategy.
-        x: The initial shared parameters, [P].
-        num_clients: Number of clients that would each store a copy.
+    show it in the run's result. With other strategies `state` is returned unchanged. `x` holds the
+    initial shared parameters, [P].
     """
     size = len(x) + sum(tensor.numel() for tensor in leaves(state.personal.params))
-    is_wanted = resets_optimizer_each_round(strategy) and not is_too_large_to_stack(
-        num_clients, size
-    )
-    return add_optimizer_state(state, strategy.inner, x) if is_wanted else state
+    if not resets_optimizer_each_round(strategy) or is_too_large_to_stack(num_clients, size):
+        return state
+    return _add_optimizer_state(state, strategy.inner, x)
 
 
 def zero_fill_optimizer_states(
@@ -518,9 +456,9 @@ def zero_fill_optimizer_states(
     A run may omit the state of an optimizer that every round resets. The zeros are views of a
     single row, and the shared parameters `x` [P] give their shape and dtype.
     """
-    if not (resets_optimizer_each_round(strategy) and lacks_optimizer_state(states)):
+    if not (resets_optimizer_each_round(strategy) and _lacks_optimizer_state(states)):
         return states
-    sample = add_optimizer_state(take(states, 0), strategy.inner, x)
+    sample = _add_optimizer_state(take(states, 0), strategy.inner, x)
     shared, personal = expand(
         tree_map(torch.zeros_like, (sample.inner, sample.personal.inner)), num_clients
     )

@@ -62,7 +62,8 @@ class LocalStep:
         if not self._uses_raw_gradient:
             view = self._build_view(local, at_start, whole_batch, control, lr)
             companion, direction = self._step_companion(direction, local, view, batch)
-            view = self._restrict_correction_view(view)
+            if self._replaces_gradient:
+                view = view._replace(gradient=_reject_extra_gradient)
             direction, correction = self._correct_gradient(direction, local, at_start, view)
 
         x, optimizer_state, sent, loss = self._step_shared(local, grad, direction, batch, lr)
@@ -70,7 +71,8 @@ class LocalStep:
             state = correction if self.strategy.correction.updates_state else at_start.correction
             x = apply_post_step_corrections(self.strategy.correction, x, state, control, lr)
         if self.strategy.delay:
-            sent = _track_model_until_upload(local.sent, x)
+            # The model to upload follows the steps until the upload, and then stays fixed.
+            sent = SentModel(torch.where(local.sent.left > 0, x, local.sent.x), local.sent.left - 1)
         personal = self._step_personal(local.personal, grad, lr)
         after = LocalState(
             x=x,
@@ -185,12 +187,13 @@ class LocalStep:
         shared = companion.shared_gradient(grad, local.x, state, view)
         return CompanionState(state, buffer_history[-1]), shared
 
-    def _restrict_correction_view(self, view: View) -> View:
-        """Disable `view.gradient` for the correction if personalization replaces the gradient."""
+    @cached_property
+    def _replaces_gradient(self) -> bool:
+        """True if personalization replaces the gradient of the shared model."""
         companion = self.strategy.companion
-        if companion is None or type(companion).shared_gradient is Companion.shared_gradient:
-            return view
-        return view._replace(gradient=_reject_extra_gradient)
+        if companion is None:
+            return False
+        return type(companion).shared_gradient is not Companion.shared_gradient
 
     @cached_property
     def _draws_pairs(self) -> bool:
@@ -219,11 +222,7 @@ class LocalStep:
 
 
 def _reject_extra_gradient(point: Tensor) -> Tensor:
-    """Always raise ValueError, in place of the gradient function that a drift correction gets.
-
-    It is used if a personalization method replaces the gradient at the current model. A plain
-    gradient at another `point` would not be consistent with the replaced one.
-    """
+    """Raise ValueError: a plain gradient would not be consistent with a replaced gradient."""
     raise ValueError(
         "the correction computes a gradient at a second point, but this method replaces only the"
         " gradient at the current model; leave the correction out, or use another method"
@@ -239,28 +238,14 @@ def _update_mean_gradient(
     return MeanGradient(torch.where(num_targets > 0, mean, running_mean.gradient), total)
 
 
-def _track_model_until_upload(before: SentModel, x: Tensor) -> SentModel:
-    """Track, after one local step, the model that a client uploads before its round ends.
-
-    With delayed communication, a client uploads some steps early and keeps training. While steps
-    remain until the upload (`before.left` > 0), the stored model becomes the current parameters x
-    [P]; afterwards it stays fixed. Each call reduces the remaining steps by one.
-    """
-    return SentModel(torch.where(before.left > 0, x, before.x), before.left - 1)
-
-
 def _keep_shared_or_personal_update(
     is_shared: Tensor, before: LocalState, after: LocalState
 ) -> LocalState:
     """Apply a local step to either the shared or the personal parameters, and undo the rest.
 
     This implements alternating training (`personal_steps`). The step's loss and its changes to the
-    model's buffers are always kept.
-
-    Args:
-        is_shared: Boolean scalar; True keeps the update of the shared parameters.
-        before: The client's training state before the step.
-        after: The state after a step that updated both kinds of parameters.
+    model's buffers are always kept. If the boolean scalar `is_shared` is True, the update of the
+    shared parameters is kept.
     """
     unchanged_personal = before.personal._replace(buffers=after.personal.buffers)
     after_shared_step = after._replace(personal=unchanged_personal)
@@ -271,9 +256,7 @@ def _keep_shared_or_personal_update(
 def count_step_gradients(strategy: Strategy, x: Tensor) -> int:
     """Return the gradients of a step, by a trial of its correction and its personalized model.
 
-    Args:
-        strategy: The run's strategy, bound to the model's layers.
-        x: The initial shared parameters, [P].
+    `strategy` is bound to the model's layers, and `x` holds the initial shared parameters, [P].
     """
     correction, companion = strategy.correction, strategy.companion
     parts = Chain(correction).parts
@@ -310,14 +293,9 @@ def compute_full_gradient(
 ) -> Tree:
     """Compute the gradient [P] of the mean loss over all of one client's examples.
 
-    Args:
-        gradient_functions: Functions that compute the gradient and the loss of one batch.
-        x: The shared parameters, [P].
-        parts: Personal parameters and buffers of the model.
-        full_batch: The client's example indices in chunks (a `FullBatch`); with () the result is
-            ().
-        loss_context: Extra inputs of the loss, such as the received global model; () if it needs
-            none.
+    The model has the shared parameters x [P], and the personal parameters and buffers `parts`.
+    `full_batch` holds the example indices in chunks (a `FullBatch`); with () the result is ().
+    `loss_context` holds extra inputs of the loss, such as the received global model, or ().
     """
 
     def compute_batch_gradient(batch: Batch) -> Tensor:
@@ -346,12 +324,8 @@ def _average_over_examples(
 ) -> Tree:
     """Average a loss or gradient over all of one client's examples, one chunk at a time.
 
-    Args:
-        compute_value: Returns the mean over one chunk, which is then weighted by the chunk's number
-            of examples without padding.
-        full_batch: The client's example indices in chunks (a `FullBatch`); with () the result is
-            ().
-        dtype: Dtype of the result. The sum is computed in at least float32.
+    `compute_value` returns the mean over one chunk, which is weighted by its number of examples
+    without padding. The sum is computed in at least float32, and the result has `dtype`.
     """
     if is_absent(full_batch):
         return ()

@@ -1,9 +1,9 @@
 """Monitors that decide whether a run's local steps may be traced and batched.
 
-Detect components that keep state on `self`.
-
-A traced step keeps the Python values of its first call, and `torch.vmap` calls a hook once for many
-clients. Clients whose components change their own attributes therefore train as in `runtime=loop`.
+`TraceStatus` schedules the checks of traces, and records why tracing has stopped. `MutationMonitor`
+detects components that keep state on `self`. A traced step keeps the Python values of its first
+call, and `torch.vmap` calls a hook once for many clients. Clients whose components change their own
+attributes therefore train as in `runtime=loop`.
 """
 
 from collections.abc import Iterator
@@ -73,7 +73,11 @@ class TraceStatus:
         parts = objective and (*objective.model.modules(), objective.in_context or objective.loss)
         self.third_party_parts = select_third_party_callables(parts or ())
         self.is_perceptron = (
-            objective is not None and not self.third_party_parts and _is_plain_mlp(objective)
+            objective is not None
+            and not self.third_party_parts
+            and objective.augment == NoAugment()
+            and has_only_builtin_layers(objective.model)
+            and all(isinstance(layer, _DENSE_LAYERS) for layer in objective.model.modules())
         )
         self.reason = ""
         self.affected_rounds = range(0)
@@ -102,16 +106,6 @@ class TraceStatus:
         if not self.reason:
             return state
         return state._replace(extensions={**dict(state.extensions), _EAGER_REASON_KEY: self.reason})
-
-
-def _is_plain_mlp(objective: Objective) -> bool:
-    """Return whether the model is linear or a ReLU MLP, without custom code or data augmentation.
-
-    Traced and eager training steps of such a model give bitwise equal results.
-    """
-    model = objective.model
-    is_known = objective.augment == NoAugment() and has_only_builtin_layers(model)
-    return is_known and all(isinstance(layer, _DENSE_LAYERS) for layer in model.modules())
 
 
 def get_eager_fallback_reason(state: RunState) -> str:
@@ -201,8 +195,7 @@ class MutationMonitor:
     def trial(self, reports: bool = True) -> Iterator[None]:
         """Restore the components' attributes after the enclosed dry run.
 
-        Args:
-            reports: Whether the changes are reported.
+        The changes are reported only if `reports` is true.
         """
         max_elements = _ROUND_COPY_LIMIT if self._rounds and not self.reason else _TRIAL_COPY_LIMIT
         snapshots = [(part, part.take_snapshot(max_elements)) for part in self._components]
@@ -245,10 +238,7 @@ def build_all_ones_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepG
 
 
 def needs_mutation_monitor(strategy: Strategy) -> bool:
-    """Return whether a strategy has components that must be monitored for attribute changes.
-
-    These are all components whose classes are defined outside of `fedlocal`.
-    """
+    """Return whether a strategy has components whose classes are defined outside of `fedlocal`."""
     return bool(_find_monitored_components(strategy))
 
 
@@ -288,12 +278,7 @@ def _has_client_hooks(component: Component) -> bool:
 
 
 def _warn_of_mutation(change_description: str, on_clients: bool) -> None:
-    """Warn that a strategy component modifies its own attributes, and explain the consequences.
-
-    Args:
-        change_description: Start of the message, which names the component and the attribute.
-        on_clients: Whether the component runs on the clients, which must then train one at a time.
-    """
+    """Warn that a strategy component modifies its own attributes, and explain the consequences."""
     effect = (
         "so clients train eagerly and one at a time, which is slower. All clients of a process"
         " share this value, and checkpoints do not store it"

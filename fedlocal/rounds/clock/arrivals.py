@@ -18,7 +18,7 @@ _COLUMNS = HEADER.split(",")
 
 
 class EventKind(StrEnum):
-    """What happened to a training request that an asynchronous server sent to a client.
+    """The stages of a training request that an asynchronous server sent to a client.
 
     `DISPATCH` sends the request. It ends with the `ARRIVAL` of the update, or when the server gives
     up on it (`ABANDON`, or `RESET` if the client then continues from its initial state).
@@ -27,7 +27,6 @@ class EventKind(StrEnum):
     DISPATCH = "dispatch"
     ARRIVAL = "arrival"
     ABANDON = "abandon"
-    # The request is abandoned, and the client continues from its initial state.
     RESET = "reset"
 
 
@@ -95,15 +94,11 @@ def read_arrivals(path: str | Path) -> Clock:
         raise FileNotFoundError(f"no file {file}; only a run with runtime.arrivals=real writes it")
     events = read_events(file)
     digest = sha256(format_events(events).encode()).hexdigest()[:16]
-    return StoredClock(digest=digest, events=tuple(events), sizes=_read_client_sizes(file.parent))
-
-
-def _read_client_sizes(folder: Path) -> tuple[float | None, ...]:
-    """Read each client's number of examples from a run's summary; () without a summary."""
-    file = folder / SUMMARY
-    with wrap_parse_errors(file, "the summary of a run"):
-        sizes = read_json(file).get("client_weights", ()) if file.exists() else ()
-        return tuple(None if size is None else float(size) for size in sizes)
+    summary = file.parent / SUMMARY
+    with wrap_parse_errors(summary, "the summary of a run"):
+        weights = read_json(summary).get("client_weights", ()) if summary.exists() else ()
+        sizes = tuple(None if size is None else float(size) for size in weights)
+    return StoredClock(digest=digest, events=tuple(events), sizes=sizes)
 
 
 def format_events(events: Iterable[Event]) -> str:

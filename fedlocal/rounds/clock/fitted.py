@@ -37,6 +37,71 @@ WORKLOAD_KEY = "workload"
 PROCESS_NAMES = {"distributed": "ranks", "deployed": "sites"}
 
 
+class Workload(NamedTuple):
+    """The sizes of a run's model and messages, from which a fitted clock predicts round times.
+
+    The sizes supplement the ledger (the log of each client's bytes and steps), and are equal in all
+    runtimes. A rank is a process of a distributed run, and a site is a machine of a deployed run. A
+    range is [minimum, maximum] bytes.
+
+    Attributes:
+        model: Number and dtype of the trained parameters, and a digest of all shapes.
+        batch_size: The distinct batch sizes; "0" for full batches.
+        clients: Number of clients.
+        step: Names of the components that compute a local step.
+        uplink: Kind of the updates' compressor; "" for none.
+        downlink: Kind of the broadcast's compressor; "" for none.
+        has_states: Whether clients have states, which tie them to a rank.
+        ledger_copies: Mean number of times that the ledger counts one upload: once per receiver.
+        upload_range: Size of an upload to a server.
+        broadcast_range: Size of a broadcast of a server.
+        shares_broadcast: Whether one broadcast serves all clients of a site.
+        gradient_bytes: Size of a gradient that is exchanged before the local steps; 0 for none.
+        message_range: Size of a client's message to another rank; zeros if the ranks send sums.
+        sum_bytes: Size of the sum of the updates; 0 if the ranks send messages.
+        report_bytes: Size of everything else that a client sends to other ranks after its steps.
+        sums_reports: Whether the ranks sum the values of `report_bytes` over the clients, instead
+            of sending them for each client.
+        overlaps: Whether the ranks' messages or sums travel during the local steps.
+    """
+
+    model: str
+    batch_size: str
+    clients: int
+    step: str
+    uplink: str
+    downlink: str
+    has_states: bool
+    ledger_copies: float
+    upload_range: list[int]
+    broadcast_range: list[int]
+    shares_broadcast: bool
+    gradient_bytes: int
+    message_range: list[int]
+    sum_bytes: int
+    report_bytes: int
+    sums_reports: bool
+    overlaps: bool
+
+
+class RoundLoad(NamedTuple):
+    """The computation and communication of one round, from which its duration is predicted.
+
+    Attributes:
+        exchanges: Number of communication round trips, each of which has a fixed cost.
+        steps: Local steps of the busiest process.
+        encodings: Number of messages that are compressed one after another, by kind of compressor.
+        early_bytes: Bytes of all processes that travel during the local steps.
+        late_bytes: Bytes whose transfer does not overlap with the local steps.
+    """
+
+    exchanges: int
+    steps: int
+    encodings: Counter[str]
+    early_bytes: float
+    late_bytes: float
+
+
 @dataclass(frozen=True, kw_only=True)
 class FittedClock(Clock):
     """A clock that predicts wall-clock round times, fitted to measured runs.
@@ -177,73 +242,8 @@ def read_clock(path: str | Path, bandwidth_bytes: float | None = None) -> Fitted
 
 
 def _is_non_bool_instance(value: object, expected_type: Any) -> bool:
-    """Return `isinstance(value, kind)`, except that a bool never matches."""
+    """Return `isinstance(value, expected_type)`, except that a bool never matches."""
     return isinstance(value, expected_type) and not isinstance(value, bool)
-
-
-class Workload(NamedTuple):
-    """The sizes of a run's model and messages, from which a fitted clock predicts round times.
-
-    The sizes supplement the ledger (the log of each client's bytes and steps), and are equal in all
-    runtimes. A rank is a process of a distributed run, and a site is a machine of a deployed run. A
-    range is [minimum, maximum] bytes.
-
-    Attributes:
-        model: Number and dtype of the trained parameters, and a digest of all shapes.
-        batch_size: The distinct batch sizes; "0" for full batches.
-        clients: Number of clients.
-        step: Names of the components that compute a local step.
-        uplink: Kind of the updates' compressor; "" for none.
-        downlink: Kind of the broadcast's compressor; "" for none.
-        has_states: Whether clients have states, which tie them to a rank.
-        ledger_copies: Mean number of times that the ledger counts one upload: once per receiver.
-        upload_range: Size of an upload to a server.
-        broadcast_range: Size of a broadcast of a server.
-        shares_broadcast: Whether one broadcast serves all clients of a site.
-        gradient_bytes: Size of a gradient that is exchanged before the local steps; 0 for none.
-        message_range: Size of a client's message to another rank; zeros if the ranks send sums.
-        sum_bytes: Size of the sum of the updates; 0 if the ranks send messages.
-        report_bytes: Size of everything else that a client sends to other ranks after its steps.
-        sums_reports: Whether the ranks sum the values of `report_bytes` over the clients, instead
-            of sending them for each client.
-        overlaps: Whether the ranks' messages or sums travel during the local steps.
-    """
-
-    model: str
-    batch_size: str
-    clients: int
-    step: str
-    uplink: str
-    downlink: str
-    has_states: bool
-    ledger_copies: float
-    upload_range: list[int]
-    broadcast_range: list[int]
-    shares_broadcast: bool
-    gradient_bytes: int
-    message_range: list[int]
-    sum_bytes: int
-    report_bytes: int
-    sums_reports: bool
-    overlaps: bool
-
-
-class RoundLoad(NamedTuple):
-    """The computation and communication of one round, from which its duration is predicted.
-
-    Attributes:
-        exchanges: Number of communication round trips, each of which has a fixed cost.
-        steps: Local steps of the busiest process.
-        encodings: Number of messages that are compressed one after another, by kind of compressor.
-        early_bytes: Bytes of all processes that travel during the local steps.
-        late_bytes: Bytes whose transfer does not overlap with the local steps.
-    """
-
-    exchanges: int
-    steps: int
-    encodings: Counter[str]
-    early_bytes: float
-    late_bytes: float
 
 
 def read_workload(summary: dict[str, Any]) -> Workload:
@@ -265,12 +265,8 @@ def count_round_load(
 ) -> RoundLoad:
     """Count the local steps, compressions and transferred bytes that set a round's duration.
 
-    Args:
-        workload: The run's model and message sizes.
-        record: Local steps and bytes of each client in the round.
-        runtime_name: "distributed" for ranks that communicate directly, or "deployed" for machines
-            that communicate through a server.
-        num_processes: Number of ranks or machines among which the clients are divided.
+    `runtime_name` is "distributed" for ranks that communicate directly, or "deployed" for machines
+    that communicate through a server. The clients are divided among `num_processes` of these.
     """
     answered = record.steps > 0
     if not answered.any():
@@ -320,14 +316,9 @@ def _count_deployed_round_bytes(
 ) -> float:
     """Count the bytes that a deployed run's server sends and receives in one round.
 
-    Gossip messages count too, because the server relays them.
-
-    Args:
-        workload: The run's model and message sizes.
-        upload_bytes: Size of the upload of each client that replied.
-        downlink_bytes: Bytes that each client of the round received.
-        client_sites: Index of the machine that hosts each client of the round. The clients of one
-            machine may share a broadcast.
+    Gossip messages count too, because the server relays them. `upload_bytes` has an entry for each
+    client that replied, and the other arrays for each client of the round. The clients of one site
+    may share a broadcast.
     """
     shortest, longest = workload.broadcast_range
     broadcasts = np.clip(downlink_bytes - workload.gradient_bytes, shortest, longest)

@@ -108,7 +108,8 @@ class ClientTable:
         row = self.row[ids]
         used_blocks, source_indices = np.unique(block, return_inverse=True)
         sources = [self._get_block(number) for number in used_blocks.tolist()]
-        if _selects_whole_block(sources, row):
+        if len(sources) == 1 and np.array_equal(row, np.arange(sources[0].size)):
+            # All rows of one block in order need no copy.
             return self._move_to_device(sources[0].states)
         locations = list(zip(source_indices.tolist(), row.tolist(), strict=True))
         spilled = any(source.spilled for source in sources)
@@ -234,16 +235,6 @@ class ClientTable:
         return tree_map(lambda t, like: t.to(like.device), states, self.fresh)
 
 
-def _selects_whole_block(source_blocks: list[Block], row_indices: IntArray) -> bool:
-    """Return whether a lookup asks for all rows of one block in order, and so needs no copy.
-
-    Args:
-        source_blocks: The distinct blocks of stacked client states that the lookup reads.
-        row_indices: Row of each requested client within its block.
-    """
-    return len(source_blocks) == 1 and np.array_equal(row_indices, np.arange(source_blocks[0].size))
-
-
 def _select_blocks_to_drop(
     block_sizes: IntArray, live_row_counts: IntArray, max_blocks: int
 ) -> NDArray[np.bool_]:
@@ -280,11 +271,8 @@ def _create_block(stacked_states: Iterable[Tree], size: int, offload_folder: str
     The block is memory-mapped from files in `offload_folder`, or stays in memory if that is None.
     """
     if offload_folder is not None:
-        return Block(
-            concatenate_on_disk(iter(stacked_states), size, Path(offload_folder)),
-            size,
-            spilled=True,
-        )
+        states = concatenate_on_disk(iter(stacked_states), size, Path(offload_folder))
+        return Block(states, size, spilled=True)
     first, *others = stacked_states
     return Block(concatenate([first, *others]) if others else first, size, spilled=False)
 
@@ -345,9 +333,8 @@ class TableWriter:
         elif not self._table.is_empty:
             self._pending_blocks.append((ids, states))
         self._num_pending += len(ids)
-        if self._num_pending * self._table.state_nbytes >= FLUSH_BYTES_PER_CLIENT * len(
-            self._table
-        ):
+        pending_bytes = self._num_pending * self._table.state_nbytes
+        if pending_bytes >= FLUSH_BYTES_PER_CLIENT * len(self._table):
             self.flush()
 
     def flush(self) -> ClientTable:

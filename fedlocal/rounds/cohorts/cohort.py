@@ -1,9 +1,8 @@
 """Plan a cohort's steps, mini-batches and random draws, identically on every machine.
 
-Keep each client's position in its sequence of batches; see `data/clients/sequences.py`.
-
-A position is the sum of the client's steps in the ledger. The server keeps it, so a node needs no
-state for it, and a repeated request gets the same batches.
+Unless `batch_order=round`, each client has a position in its sequence of batches; see
+`data/clients/sequences.py`. A position is the sum of the client's steps in the ledger. The server
+keeps it, so a node needs no state for it, and a repeated request gets the same batches.
 """
 
 from dataclasses import replace
@@ -96,11 +95,9 @@ def compute_scheduled_steps(
         steps_per_epoch = steps_per_epoch * shares
     steps = sim.strategy.period.steps(period_state, round_index, steps_per_epoch)
     speed_scaler = find_period_of_type(sim.strategy.period, ScalesSteps)
-    return (
-        steps
-        if speed_scaler is None
-        else speed_scaler.scaled(steps, sim.once(_compute_relative_speeds)[clients])
-    )
+    if speed_scaler is None:
+        return steps
+    return speed_scaler.scaled(steps, sim.once(_compute_relative_speeds)[clients])
 
 
 def _compute_relative_speeds(sim: Simulation) -> FloatArray:
@@ -147,8 +144,11 @@ def build_cohort_work(
     plan = plan if member_indices is None else restrict_plan_members(plan, member_indices)
     private = sim.objective.private is not None
     batches, poisson_sizes = _draw_batches(sim, plan, private, consumed_batches)
-    indices = apply_example_hooks(sim, plan, batches)
+    indices = _apply_example_hooks(sim, plan, batches)
     reads_all = sim.strategy.reads_all_data
+    full_keys = NO_KEYS
+    if reads_all:
+        full_keys = _derive_client_step_seeds(sim, plan, Purpose.FULL_GRADIENT, steps=1)
     draw_noise = partial(draw_uplink_randomness, sim, plan.round_index)
     return CohortWork(
         clients=plan.members,
@@ -165,7 +165,7 @@ def build_cohort_work(
         keys=_derive_client_step_seeds(
             sim, plan, Purpose.PRIVACY if private else Purpose.FORWARD, len(learning_rates)
         ),
-        full_keys=_derive_full_batch_seeds(sim, plan) if reads_all else NO_KEYS,
+        full_keys=full_keys,
         drawn=poisson_sizes,
         personal_steps=sim.personal_steps,
         is_last=find_lr_schedule_round(sim, plan) + 1 == sim.rounds,
@@ -204,12 +204,7 @@ def _draw_batches(
 ) -> tuple[list[IntArray], list[IntArray]]:
     """Draw the example indices of the mini-batches of each client that trains in a round.
 
-    Args:
-        sim: The run.
-        plan: Plan of the round, which lists the S clients that train.
-        is_dp_sgd: Whether to draw the batches by Poisson sampling, as DP-SGD requires.
-        consumed_batches: Number of mini-batches that each client has consumed in earlier rounds;
-            None with `batch_order=round`.
+    DP-SGD needs Poisson sampling. `consumed_batches` is described at `build_cohort_work`.
 
     Returns:
         Two lists with one array per client: the indices, [local steps, batch size], and the actual
@@ -230,7 +225,11 @@ def _draw_batches(
         return [indices for indices, _ in batches], sizes
     if sim.batch_order != "round":
         assert consumed_batches is not None
-        return draw_next_batches(sim, plan, consumed_batches), []
+        sequences = sim.once(_create_batch_sequences)
+        members = zip(
+            plan.members.tolist(), consumed_batches.tolist(), plan.steps.tolist(), strict=True
+        )
+        return [sequences.draw(client, position, steps) for client, position, steps in members], []
     if sim.strategy.draws_pairs:
         return sim.clients.cohort_pairs(
             plan.members,
@@ -265,10 +264,10 @@ def count_distinct_loss_examples(
     """
     batches, _ = _draw_batches(sim, plan, sim.objective.private is not None, consumed_batches)
     stride = 2 if sim.strategy.draws_pairs else 1
-    return [len(np.unique(rows[:, ::stride])) for rows in apply_example_hooks(sim, plan, batches)]
+    return [len(np.unique(rows[:, ::stride])) for rows in _apply_example_hooks(sim, plan, batches)]
 
 
-def apply_example_hooks(
+def _apply_example_hooks(
     sim: Simulation, plan: RoundPlan, indices: list[IntArray]
 ) -> list[IntArray]:
     """Let the run's extensions replace the examples that clients train on, as poisoning does.
@@ -285,15 +284,12 @@ def compute_cohort_gradients(
 ) -> Tensor:
     """Compute each participating client's gradient over all of its training examples, [S, P].
 
-    Args:
-        sim: The run.
-        plan: Plan of the round, which lists the S participating clients (its members).
-        models: Shared parameters at which each client's gradient is evaluated, [S, P].
-        parts: Personal parameters and buffers of the members' models, every tensor [S, ...].
+    It is evaluated at the shared parameters `models` [S, P], with the personal parameters and
+    buffers `parts`, whose tensors are [S, ...].
     """
-    return sim.runner.gradients(
-        models, parts, list_training_examples(sim, plan), _derive_full_batch_seeds(sim, plan)
-    )
+    examples = list_training_examples(sim, plan)
+    keys = _derive_client_step_seeds(sim, plan, Purpose.FULL_GRADIENT, steps=1)
+    return sim.runner.gradients(models, parts, examples, keys)
 
 
 def _derive_client_step_seeds(
@@ -313,14 +309,6 @@ def _derive_client_step_seeds(
     return derive_step_seeds(seed, purpose, plan.members, plan.round_index, steps)
 
 
-def _derive_full_batch_seeds(sim: Simulation, plan: RoundPlan) -> IntArray:
-    """Derive the seed of dropout and similar layers in each client's full-batch gradient.
-
-    The result is [S, 1] for the round's S clients, or empty if the model needs no seed.
-    """
-    return _derive_client_step_seeds(sim, plan, Purpose.FULL_GRADIENT, steps=1)
-
-
 def _draw_transforms_and_prefetch(
     sim: Simulation, plan: RoundPlan, indices: list[IntArray]
 ) -> list[IntArray]:
@@ -332,56 +320,36 @@ def _draw_transforms_and_prefetch(
         One array per client, [local steps, batch size, n]: the augmentation's parameters and, for
         inputs read on demand, a seed for the dataset's transform. [] if neither applies.
     """
-    augmentations = _draw_augmentation(sim, plan, indices)
     inputs = sim.objective.x
+    augment = sim.objective.augment
+    augmentations: list[IntArray] = []
+    if augment != NoAugment():
+        height, width = inputs.shape[-2:]
+        for client, batches in zip(plan.members, indices, strict=True):
+            rng = create_generator(sim.seed, Purpose.AUGMENTATION, int(client), plan.round_index)
+            steps, batch_size = batches.shape[:2]
+            augmentations.append(augment.draw(rng, steps, batch_size, (height, width)))
     if not isinstance(inputs, StreamedInputs):
         return augmentations
     seeds = [
         draw_transform_seeds(sim.seed, client, plan.round_index, batches)
         for client, batches in zip(plan.members.tolist(), indices, strict=True)
     ]
+    # A step with two mini-batches has their examples interleaved.
     halves = 2 if sim.strategy.draws_pairs else 1
-    order = argsort_by_most_steps(plan.steps)
-    inputs.prefetch_batches(
-        [_list_prefetch_requests(indices[row], seeds[row], halves) for row in order]
-    )
+
+    def list_requests(member: int) -> list[BatchRequest]:
+        return [
+            BatchRequest(rows[half::halves], step_seeds[half::halves])
+            for rows, step_seeds in zip(indices[member], seeds[member], strict=True)
+            for half in range(halves)
+        ]
+
+    inputs.prefetch_batches([list_requests(row) for row in argsort_by_most_steps(plan.steps)])
     seed_columns = [member_seeds[..., None] + 1 for member_seeds in seeds]
     if not augmentations:
         return seed_columns
     return [np.concatenate(pair, -1) for pair in zip(augmentations, seed_columns, strict=True)]
-
-
-def _list_prefetch_requests(
-    batches: IntArray, seeds: IntArray, batches_per_step: int
-) -> list[BatchRequest]:
-    """List the mini-batches to prefetch for one client, in the order of its local steps.
-
-    Args:
-        batches: Example indices, [local steps, examples per step].
-        seeds: Seed of the dataset's random transform for each of these examples.
-        batches_per_step: 2 if each row interleaves two mini-batches, else 1.
-    """
-    return [
-        BatchRequest(rows[half::batches_per_step], step_seeds[half::batches_per_step])
-        for rows, step_seeds in zip(batches, seeds, strict=True)
-        for half in range(batches_per_step)
-    ]
-
-
-def _draw_augmentation(sim: Simulation, plan: RoundPlan, indices: list[IntArray]) -> list[IntArray]:
-    """Draw n random image augmentation parameters per example; [] without augmentation.
-
-    Each client's example `indices` [steps, batch size] give an array [steps, batch size, n].
-    """
-    augment = sim.objective.augment
-    if augment == NoAugment():
-        return []
-    height, width = sim.objective.x.shape[-2:]
-    augmentations: list[IntArray] = []
-    for client, batches in zip(plan.members, indices, strict=True):
-        rng = create_generator(sim.seed, Purpose.AUGMENTATION, int(client), plan.round_index)
-        augmentations.append(augment.draw(rng, batches.shape[0], batches.shape[1], (height, width)))
-    return augmentations
 
 
 def list_training_examples(sim: Simulation, plan: RoundPlan) -> list[IntArray]:
@@ -389,7 +357,7 @@ def list_training_examples(sim: Simulation, plan: RoundPlan) -> list[IntArray]:
 
     Replacements by extensions, such as poisoned examples, are applied. Do not modify the arrays.
     """
-    return apply_example_hooks(sim, plan, _list_assigned_examples(sim, plan))
+    return _apply_example_hooks(sim, plan, _list_assigned_examples(sim, plan))
 
 
 def _list_assigned_examples(sim: Simulation, plan: RoundPlan) -> list[IntArray]:
@@ -406,12 +374,8 @@ def train_cohort(
 ) -> tuple[ClientState, Upload]:
     """Train a round's S clients; return their next states and uploads, every tensor [S, ...].
 
-    Args:
-        sim: The run.
-        states: The clients' states before the round, every tensor [S, ...].
-        broadcast: The server's message. Its model and its `PerClient` values have one row per
-            client; the other tensors are common to all clients.
-        work: The clients' mini-batches, learning rates and random numbers.
+    The tensors of `states` are [S, ...] too. The model and the `PerClient` values of `broadcast`
+    have one row per client; its other tensors are common to all clients.
     """
     return sim.runner.run(states, add_client_axis_to_broadcast(broadcast), work)
 
@@ -449,27 +413,6 @@ def add_consumed_batches(
     positions = _get_all_consumed_counts(sim, state).copy()
     np.add.at(positions, clients, steps)
     return state._replace(extensions={**dict(state.extensions), _POSITIONS_KEY: positions})
-
-
-def draw_next_batches(
-    sim: Simulation, plan: RoundPlan, consumed_batches: IntArray
-) -> list[IntArray]:
-    """Draw a round's mini-batches by continuing each client's endless sequence of batches.
-
-    Args:
-        sim: The run.
-        plan: Plan of the round, which lists the S clients that train.
-        consumed_batches: Number of mini-batches that each of these clients has consumed so far,
-            [S].
-
-    Returns:
-        One array of example indices per client, [local steps, batch size].
-    """
-    sequences = sim.once(_create_batch_sequences)
-    members = zip(
-        plan.members.tolist(), consumed_batches.tolist(), plan.steps.tolist(), strict=True
-    )
-    return [sequences.draw(client, position, steps) for client, position, steps in members]
 
 
 def _get_all_consumed_counts(sim: Simulation, state: RunState) -> IntArray:

@@ -1,14 +1,9 @@
-"""The clients of this process: deliver a broadcast to them, then train or evaluate them.
-
-Let a personalized model learn from its client's examples when the global model arrives.
-
-The number of steps may depend on the losses, so clients learn eagerly and one at a time.
-"""
+"""The clients of this process: deliver a broadcast to them, then train or evaluate them."""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property, partial
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 
 import numpy as np
 import torch
@@ -133,11 +128,7 @@ class InProcessPopulation:
 
     def read_parts_lazily(self, sim: Simulation, state: RunState) -> LazyRows:
         """Return the clients' personal model parts, which are read from the table on demand."""
-
-        def get_personal_state(client: ClientState) -> PersonalState:
-            return client.personal
-
-        table = state.clients.only(get_personal_state)
+        table = state.clients.only(attrgetter("personal"))
 
         def read_parts(ids: IntArray) -> LocalParts:
             return build_personal_params_and_buffers(
@@ -269,9 +260,7 @@ class BroadcastReceivers:
     def train(self, positions: IntArray | None) -> tuple[ClientState, Upload, Tensor]:
         """Return the members' next states, their uploads, and the uploads' encoding noise.
 
-        Args:
-            positions: Each member's position in its batch sequence; see
-                `get_consumed_batch_counts`.
+        `positions` is the members' result of `get_consumed_batch_counts`.
         """
         work = build_cohort_work(self.sim, self.plan, consumed_batches=positions)
         starts = self.build_start_broadcast()
@@ -300,8 +289,7 @@ class BroadcastReceivers:
     def build_start_broadcast(self, lazy: bool = False) -> Broadcast:
         """Return the broadcast with each member's model and `PerClient` controls, [S, ...].
 
-        Args:
-            lazy: Whether models that differ between members are built on demand, as `LazyRows`.
+        With `lazy`, models that differ between members are built on demand, as `LazyRows`.
         """
         starts = build_start_models(
             self.sim,
@@ -339,25 +327,16 @@ class BroadcastReceivers:
 
     def compute_scores(self) -> list[ClientScore]:
         """Evaluate the members on their own test examples."""
-        models = self.compute_models()
+        sim = self.sim
         plan = self.plan
-        companion = self.sim.strategy.companion
+        models = self.compute_models()
+        parts = self.personal_parts
         personalized = None
-        if companion is not None:
-            states = personalize_on_receipt(
-                self.sim, plan, self.states, models, self.personal_parts
-            )
-            personalized = derive_personalized_models(
-                companion, states, models, self.personal_parts
-            )
+        if sim.strategy.companion is not None:
+            states = personalize_on_receipt(sim, plan, self.states, models, parts)
+            personalized = derive_personalized_models(sim.strategy.companion, states, models, parts)
         return score_clients(
-            self.sim,
-            plan.members,
-            models,
-            self.personal_parts,
-            plan.round_index,
-            plan.first_step,
-            personalized,
+            sim, plan.members, models, parts, plan.round_index, plan.first_step, personalized
         )
 
 
@@ -381,19 +360,11 @@ def personalize_on_receipt(
     received_models: Tensor,
     parts: LocalParts,
 ) -> ClientState:
-    """Train the clients' personalized models (companions) when the global model arrives.
+    """Train the personalized models (companions) of S clients when the global model arrives.
 
-    Only strategies such as FedALA do this, whose personalization component is `LearnsOnReceipt`.
-
-    Args:
-        sim: The run.
-        plan: Plan of the round, which lists the S participating clients (its members).
-        states: Their states, every tensor [S, ...].
-        received_models: Shared parameters that each member has received, [S, P].
-        parts: Personal parameters and buffers of their models, every tensor [S, ...].
-
-    Returns:
-        The clients' updated states; `states` unchanged with any other strategy.
+    Only a `LearnsOnReceipt` component does this, such as that of FedALA. The number of steps may
+    depend on the losses, so clients learn eagerly and one at a time. `received_models` is [S, P],
+    and the tensors of `states` and of `parts`, the personal parameters and buffers, are [S, ...].
     """
     companion = sim.strategy.companion
     if not isinstance(companion, LearnsOnReceipt) or len(plan.members) == 0:
@@ -417,15 +388,10 @@ def personalize_on_receipt(
 def _sample_batch_gradient_functions(
     sim: Simulation, plan: RoundPlan, parts: LocalParts, context: Tree, fraction: float
 ) -> list[BatchGradient]:
-    """Sample one client's examples, and return a gradient function for each mini-batch of them.
+    """Sample a fraction of the examples of the plan's only client, in at least one mini-batch.
 
-    Args:
-        sim: The run.
-        plan: Plan of the round, restricted to this client.
-        parts: Personal parameters and buffers of the model.
-        context: Extra inputs of the loss, such as the received global model; () if it needs none.
-        fraction: Share of the client's examples to sample. It is rounded down to whole
-            mini-batches, but gives at least one.
+    The fraction is rounded down to whole mini-batches. `context` holds any extra inputs of the
+    loss.
 
     Returns:
         Functions that map shared parameters [P] to the gradient and the loss on their mini-batch.

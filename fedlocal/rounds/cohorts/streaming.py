@@ -1,14 +1,12 @@
 """Train a large cohort in this process, consuming its results group by group.
 
-Each group's uploads go into running sums (`upload_sums.py`) and its states into the table, so
-memory follows the state of the strategy, not the size of the cohort. `memory_needs.py` tells which
-parts of a run need more. The ranks of `runtime=distributed` train their shares of any cohort this
-way (`ranks/training.py`).
+Each group's uploads go into running sums and its states into the table, so memory follows the state
+of the strategy, not the size of the cohort. `memory_needs.py` tells which parts of a run need more.
+The ranks of `runtime=distributed` train their shares of any cohort this way (`ranks/training.py`).
 
-Uploads of a large cohort, decoded and added to running sums as they arrive.
-
-Rows are added in the order of `argsort_by_most_steps`, in blocks whose size follows from the model.
-A stack is added in the same way, so a round has the same bits whether or not its uploads were held.
+Uploads are added in the order of `argsort_by_most_steps`, in blocks whose size follows from the
+model. A stack is added in the same way, so a round has the same bits whether or not its uploads
+were held.
 """
 
 from collections.abc import Callable
@@ -102,14 +100,9 @@ def train_groups(
 ) -> ClientTable:
     """Train clients a group at a time, and return the table with their new states.
 
-    Args:
-        cohort: The clients to train, with the server's broadcast.
-        old_states: Table of client states before the round.
-        work: The clients' mini-batches, numbers of steps and learning rates.
-        put_uploads: Called for each group with its indices in `cohort`, and a pair of its uploads
-            and the compressor's random numbers.
-        early_messages: The messages that were encoded before training to overlap communication, by
-            index in `cohort`; None if there are none.
+    `put_uploads` is called for each group with its indices in `cohort`, and a pair of its uploads
+    and the compressor's random numbers. `early_messages` holds any messages that were encoded
+    before training to overlap communication, by index in `cohort`.
     """
     sim = cohort.sim
     members = cohort.plan.members
@@ -129,11 +122,9 @@ def train_groups(
 
     def take_states(indices: IntArray) -> ClientState:
         states = cohort.prepare_states(writer.take(members[indices]), broadcast.model, indices)
-        return (
-            states
-            if early_messages is None
-            else states._replace(uplink=early_messages.take(indices))
-        )
+        if early_messages is None:
+            return states
+        return states._replace(uplink=early_messages.take(indices))
 
     states = LazyRows(np.arange(len(members)), take_states)
     with (
@@ -167,9 +158,8 @@ def sum_stacked_updates(
     """
     members = received.members
     uploads = received.uploads
-    if isinstance(uploads.message, SummedMessages) or not is_too_large_to_stack(
-        len(members), len(sim.start)
-    ):
+    is_summed = isinstance(uploads.message, SummedMessages)
+    if is_summed or not is_too_large_to_stack(len(members), len(sim.start)):
         return received, outcome.longest
     # The weights of late updates do not follow from the plan.
     if (

@@ -128,9 +128,8 @@ class BatchScorer:
             return ChunkScores(*scored, sum_target_weights(self.loss, pair[1]))
 
         values, count = combine_chunk_scores(map(score_part, pairs))
-        return build_client_score(
-            values | self.metrics.compute_all_with(counts.compute, self.place), count
-        )
+        metric_values = self.metrics.compute_all_with(counts.compute, self.place)
+        return build_client_score(values | metric_values, count)
 
     def _score_together(self, pairs: list[OutputAndTargets]) -> ClientScore:
         """Concatenate the outputs and targets of all batches, and score them at once."""
@@ -179,10 +178,8 @@ class BatchScorer:
 
     def _join_losses(self, pairs: list[OutputAndTargets], parts: list[Evaluated]) -> Tensor:
         """Return the loss of the whole set if possible, or else its mean over the batches."""
-        if (
-            is_standard_cross_entropy(self.loss)
-            and getattr(self.loss, "reduction", "mean") == "mean"
-        ):
+        is_cross_entropy = is_standard_cross_entropy(self.loss)
+        if is_cross_entropy and getattr(self.loss, "reduction", "mean") == "mean":
             weights = [sum_target_weights(self.loss, targets) for _, targets in pairs]
         else:
             raw_parts = [
@@ -219,16 +216,9 @@ def score_with_custom_forward(
 ) -> ClientScore:
     """Evaluate a model that has a custom forward function or structured batches, such as dicts.
 
-    Args:
-        objective: Model and loss. Its `task`, which calls the model on a batch, must be set.
-        x: The shared parameters, [P].
-        parts: Personal parameters and buffers of the model.
-        examples: The set to evaluate on.
-        batch_size: Maximum number of examples in a batch.
-        seed: Seed of models and losses that draw random numbers in eval mode.
-        metrics: Metrics besides loss and accuracy.
-        error_label: Label of the round and the evaluation set, for error messages.
-        return_metric_states: Whether to return the metrics' states, for pooling over clients.
+    `objective.task`, which calls the model on a batch, must be set. With `return_metric_states`,
+    the result has the metrics' states, for pooling over clients. The other arguments are those of
+    `try_score_in_chunks`.
     """
     assert objective.task is not None
     names = metrics.list_score_names(*metrics)
@@ -236,7 +226,7 @@ def score_with_custom_forward(
         return ClientScore(dict.fromkeys(("loss", "accuracy", *names)), {})
     if not all(bool(one.isfinite().all()) for one in leaves((x, parts.personal))):
         return ClientScore(dict.fromkeys(("loss", *names), nan) | {"accuracy": None}, {})
-    model = build_eval_module(objective, x, parts)
+    model = _build_eval_module(objective, x, parts)
     batches = split_evaluation_batches(
         objective.task, to_example_set(objective, examples), batch_size
     )
@@ -256,12 +246,8 @@ def score_with_custom_forward(
     return score
 
 
-def build_eval_module(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
-    """Build an `nn.Module` in eval mode from flat parameter vectors.
-
-    It holds copies of the shared parameters x [P] and of the personal parameters and buffers in
-    `parts`. Frozen weights are shared with the objective's model.
-    """
+def _build_eval_module(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
+    """Build a module in eval mode with copies of x [P] and `parts`; frozen weights are shared."""
     model = copy_model_sharing_parameters(objective.evaluated)
     with use_train_mode(model):
         x, parts = tree_map(torch.clone, (x, parts))
@@ -298,7 +284,10 @@ class RaggedBatchConcatenator:
     @cached_property
     def flat(self) -> Evaluated:
         """All batches with one row for each target."""
-        return _concatenate_batches([_flatten_batch(part) for part in self._parts])
+        batches = [_flatten_batch(part) for part in self._parts]
+        outputs = torch.cat([batch.outputs for batch in batches])
+        targets = torch.cat([batch.targets for batch in batches])
+        return batches[-1]._replace(outputs=outputs, targets=targets)
 
     @cached_property
     def padded(self) -> Evaluated | None:
@@ -381,11 +370,3 @@ def _flatten_batch(batch: Evaluated) -> Evaluated:
         )
     output = output.reshape(targets.numel(), -1).squeeze(1)
     return batch._replace(outputs=output, targets=targets.flatten(), rule=rule)
-
-
-def _concatenate_batches(batches: list[Evaluated]) -> Evaluated:
-    """Concatenate the outputs and the targets of several batches along the first axis."""
-    outputs = torch.cat([batch.outputs for batch in batches])
-    return batches[-1]._replace(
-        outputs=outputs, targets=torch.cat([batch.targets for batch in batches])
-    )

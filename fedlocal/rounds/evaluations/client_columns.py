@@ -57,9 +57,8 @@ def summarize_client_scores(metrics: CustomMetrics, scores: Sequence[ClientScore
                 column = format_client_column(name, statistic)
                 columns[column] = float(compute(defined)) if defined else None
         if _is_pooled_over_clients(metrics, name):
-            columns[format_client_column(name, "pooled")] = _compute_pooled_metric(
-                metrics, name, scores
-            )
+            column = format_client_column(name, "pooled")
+            columns[column] = _compute_pooled_metric(metrics, name, scores)
     return columns
 
 
@@ -107,18 +106,9 @@ def _compute_pooled_metric(
         elif not is_accuracy and score.values.get("loss") is not None:
             return None
     if is_accuracy:
-        return compute_pooled_accuracy(states)
+        counted = sum(state["counted"] for state in states)
+        return sum(state["right"] for state in states) / counted if counted else None
     return metrics.compute_from_states(base_name, states)
-
-
-def compute_pooled_accuracy(client_counts: Sequence[dict[str, Any]]) -> float | None:
-    """Return the accuracy on the examples of all clients together; None without any example.
-
-    Each dict in `client_counts` holds one client's numbers of correct ("right") and of all
-    ("counted") predictions.
-    """
-    counted = sum(state["counted"] for state in client_counts)
-    return sum(state["right"] for state in client_counts) / counted if counted else None
 
 
 def list_metric_directions(
@@ -137,9 +127,8 @@ def list_metric_directions(
         names.append("r2")
     if has_evaluation_data and has_perplexity(sim.objective):
         names.append("perplexity")
-    return {name: BUILT_IN_DIRECTIONS[name] for name in names} | get_declared_directions(
-        sim.metrics.metrics
-    )
+    built_in = {name: BUILT_IN_DIRECTIONS[name] for name in names}
+    return built_in | get_declared_directions(sim.metrics.metrics)
 
 
 def list_client_score_names(sim: Simulation, names: Iterable[str]) -> list[str]:

@@ -1,9 +1,8 @@
 """The names of the columns that hold a score, and whether larger or smaller values are better.
 
-Directions of metrics (larger or smaller is better), for goals, best rounds and reports.
-
-fedlocal's own metrics are declared here. Other metrics declare `higher_is_better`, and a run's
-summary keeps that for its reports. Only where neither exists does the name decide.
+Goals, best rounds and reports need this direction. fedlocal's own metrics are declared here. Other
+metrics declare `higher_is_better`, and a run's summary keeps that for its reports. Only where
+neither exists does the name decide.
 """
 
 import re
@@ -122,15 +121,10 @@ def infer_higher_is_better(
 
 
 def _infer_direction_from_words(column: str, metric_direction: bool | None) -> bool | None:
-    """Guess from words such as "loss" or "dice" whether larger values of a column are better.
+    """Guess from words such as "loss" whether larger values are better; None if no word tells.
 
-    Args:
-        column: Name of the metric column.
-        metric_direction: `higher_is_better` of a metric whose name occurs in the column's name, or
-            None. Only unambiguous words, such as "loss" and "accuracy", override it.
-
-    Returns:
-        True if larger is better, False if smaller is better, and None if the name does not tell.
+    `metric_direction` is `higher_is_better` of a metric whose name occurs in the column's name, or
+    None. Only unambiguous words, such as "loss" and "accuracy", override it.
     """
     words = re.sub("(?<=[a-z])(?=[A-Z][a-z0-9])", "_", column).lower()
     if _find_last_match_end(_REVERSED, words):

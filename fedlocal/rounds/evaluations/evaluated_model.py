@@ -1,7 +1,5 @@
 """Select the global model and the client models that a run evaluates."""
 
-from functools import partial
-
 import numpy as np
 import torch
 from torch import Tensor
@@ -82,66 +80,38 @@ def compute_client_models_lazily(sim: Simulation, state: RunState) -> Tensor | L
     """
     strategy = sim.strategy
     count = len(sim.clients)
-    if isinstance(anchor := state.server.anchor, SharedRows) and not has_per_client_models(sim):
+    anchor = state.server.anchor
+    if isinstance(anchor, SharedRows) and not has_per_client_models(sim):
         return LazyRows(np.arange(count), anchor.__getitem__)
-    has_all_states = (
-        isinstance(state.clients, ClientTable) and strategy.timing is not Timing.ASYNCHRONOUS
-    )
-    has_all_states = has_all_states and not isinstance(sim.population, DistributedPopulation)
-    if not (
-        has_all_states
-        and has_per_client_models(sim)
-        and is_too_large_to_stack(count, len(sim.start))
+    if (
+        not isinstance(state.clients, ClientTable)
+        or strategy.timing is Timing.ASYNCHRONOUS
+        or isinstance(sim.population, DistributedPopulation)
+        or not has_per_client_models(sim)
+        or not is_too_large_to_stack(count, len(sim.start))
     ):
         return compute_client_models(sim, state)
-    rows = _find_global_model_indices(sim, state)
-    derive_models = partial(
-        _derive_models_from_table, strategy, state.clients, state.server.anchor, rows
-    )
-    return LazyRows(np.arange(count), derive_models)
+    # The index by which each client's global model is looked up, [K].
+    if strategy.mixing.clients_choose:
+        parts = sim.population.collect_personal_parts(sim, state)
 
+        def choose_models(ids: IntArray) -> Tensor:
+            client_parts = take(parts, torch.from_numpy(ids))
+            return choose_best_model_per_client(
+                sim, anchor, plan_evaluation(state, ids), client_parts
+            )
 
-def _find_global_model_indices(sim: Simulation, state: RunState) -> Tensor:
-    """Return, for each client, the index by which its global model is looked up, [K].
+        rows = torch.cat([choose_models(ids) for ids in split_row_indices(count, len(sim.start))])
+    else:
+        rows = torch.from_numpy(np.arange(count)).to(sim.start.device)
+    table = state.clients
 
-    If clients choose among several global models, this is the model with the lowest loss on the
-    client's training data. Otherwise it is the client's own id.
-    """
-    everyone = np.arange(len(sim.clients))
-    if not sim.strategy.mixing.clients_choose:
-        return torch.from_numpy(everyone).to(sim.start.device)
-    parts = sim.population.collect_personal_parts(sim, state)
-
-    def choose_models(ids: IntArray) -> Tensor:
-        client_parts = take(parts, torch.from_numpy(ids))
-        return choose_best_model_per_client(
-            sim, state.server.anchor, plan_evaluation(state, ids), client_parts
+    def derive_models(ids: IntArray) -> Tensor:
+        return derive_client_models(
+            strategy, table.take(ids), select_global_models(anchor, rows[ids])
         )
 
-    return torch.cat(
-        [choose_models(ids) for ids in split_row_indices(len(everyone), len(sim.start))]
-    )
-
-
-def _derive_models_from_table(
-    strategy: Strategy,
-    table: ClientTable,
-    global_models: Tensor,
-    model_indices: Tensor,
-    ids: IntArray,
-) -> Tensor:
-    """Compute the models [S, P] to evaluate for the clients `ids`, from their stored states.
-
-    Args:
-        strategy: Defines how a client combines its state with the model that it receives.
-        table: The states of all K clients.
-        global_models: The server's models, one per row.
-        model_indices: Index of the global model that each client receives, [K].
-        ids: Ids of the requested clients, [S].
-    """
-    return derive_client_models(
-        strategy, table.take(ids), select_global_models(global_models, model_indices[ids])
-    )
+    return LazyRows(np.arange(count), derive_models)
 
 
 def plan_evaluation(state: RunState, ids: IntArray, request_scores: bool = False) -> RoundPlan:
@@ -176,17 +146,10 @@ def derive_client_models(
 def derive_personalized_models(
     companion: Companion | None, states: ClientState, received_models: Tensor, parts: LocalParts
 ) -> tuple[Tensor, LocalParts] | None:
-    """Compute the personalized model that each of S clients keeps besides the global model.
+    """Compute the personalized models [S, P] of S clients, with their parts; None without any.
 
-    Args:
-        companion: The strategy's personalization component; None if it has none.
-        states: States of the clients, every tensor [S, ...].
-        received_models: Shared model that each client would receive, [S, P].
-        parts: Personal parameters and buffers of the shared model, every tensor [S, ...].
-
-    Returns:
-        The models' parameter vectors [S, P], and their personal parameters and buffers. None if
-        `companion` is None.
+    `received_models` [S, P] are the shared models that the clients would receive, and `parts` the
+    personal parameters and buffers of these. The tensors of `states` and `parts` are [S, ...].
     """
     if companion is None:
         return None
@@ -212,10 +175,8 @@ def has_per_client_models(sim: Simulation) -> bool:
     as a local model), or use an optimizer that averages its iterates.
     """
     mixing = sim.strategy.mixing
-    inner = sim.strategy.inner
-    return (
-        sim.strategy.mixing.clients_choose or is_present(mixing.memory(sim.start)) or inner.averages
-    )
+    averages = sim.strategy.inner.averages
+    return mixing.clients_choose or is_present(mixing.memory(sim.start)) or averages
 
 
 def choose_best_model_per_client(
@@ -223,11 +184,8 @@ def choose_best_model_per_client(
 ) -> Tensor:
     """Return the index of the global model with the lowest training loss on each client, [S].
 
-    Args:
-        sim: The run.
-        global_models: The server's J candidate models, [J, P]. Ties go to the first model.
-        plan: Plan of the round, which lists the S participating clients (its members).
-        parts: Personal parameters and buffers of the members, every tensor [S, ...].
+    `global_models` [J, P] holds the server's candidates, and ties go to the first. `parts` holds
+    the personal parameters and buffers of the plan's members, every tensor [S, ...].
     """
     count = len(plan.members)
     losses = [compute_training_losses(sim, plan, x.expand(count, -1), parts) for x in global_models]

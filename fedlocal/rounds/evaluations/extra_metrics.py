@@ -1,4 +1,4 @@
-"""Metrics that a run computes besides loss and accuracy."""
+"""The metrics that a run computes besides loss and accuracy, and the class `ModelMetric`."""
 
 import re
 import sys
@@ -34,6 +34,47 @@ UNDEFINED_WARNING_PATTERN = ".*(meaningless|is undefined)"
 ACCEPTED_METRIC_FORMS = (
     "a function (outputs, targets) -> number, or an object with update, compute and reset"
 )
+
+
+class ModelMetric:
+    """A metric that calls the model, such as the word error rate of generated text.
+
+    Give it in `simulate(metrics=...)`, or use the class as a decorator and name the function in a
+    `_target_`. It runs on the test set, the validation set and each client's test examples.
+
+    Args:
+        function: `function(model, batches)` returns a number, or a dict of numbers. The metric NAME
+            then has the column test_NAME, or test_NAME_KEY for each key. The model is in eval mode
+            and without gradients, and changes to it do not last. The batches are on the model's
+            device, and can be iterated repeatedly.
+        higher_is_better: Whether larger values are better. By default the function's attribute of
+            this name decides, or else the column's name.
+
+    >>> import fedlocal, torch
+    >>> @fedlocal.ModelMetric
+    ... def count_rows(model, batches):
+    ...     return sum(len(model(x)) for x, _ in batches)
+    >>> data = torch.randn(20, 2), torch.arange(20) % 3
+    >>> options = {"test": data, "metrics": {"rows": count_rows}, "device": "cpu"}
+    >>> result = fedlocal.simulate(torch.nn.Linear(2, 3), [data], fedlocal.Method(), 1, **options)
+    >>> result.history[-1]["test_rows"]
+    20.0
+    """
+
+    def __init__(self, function: Callable[..., Any], higher_is_better: bool | None = None) -> None:
+        if not callable(function) or isinstance(function, type):
+            raise ValueError(f"ModelMetric needs a function f(model, batches), got {function!r}")
+        if higher_is_better is None:
+            higher_is_better = getattr(function, "higher_is_better", None)
+        if not isinstance(higher_is_better, bool | None):
+            raise ValueError(f"higher_is_better must be True or False, got {higher_is_better!r}")
+        update_wrapper(self, function, updated=())
+        self.function = function
+        self.higher_is_better = higher_is_better
+
+    def __call__(self, model: Any, batches: Iterable[Any], **options: Any) -> Any:
+        """Call the function; `options` are its further arguments."""
+        return self.function(model, batches, **options)
 
 
 @dataclass(frozen=True, eq=False)
@@ -138,9 +179,7 @@ class CustomMetrics:
     def compute(self, evaluated: Evaluated, place: str) -> Scores:
         """Compute all metrics; None where one fails.
 
-        Args:
-            evaluated: Outputs and targets of the set.
-            place: Label of the round and the evaluation set, for error messages.
+        `place` names the round and the set in messages.
 
         Raises:
             ValueError: A metric fails and `strict` is set.
@@ -261,12 +300,15 @@ class CustomMetrics:
         if is_single_example:
             outputs = torch.cat([outputs, outputs])
             targets = torch.cat([targets, targets])
-        half = len(targets) // 2
+        middle = len(targets) // 2
         halves = [
             _compute_metric_state(metric, outputs[part], targets[part])
-            for part in (slice(half), slice(half, None))
+            for part in (slice(middle), slice(middle, None))
         ]
-        is_additive = _is_state_additive(_compute_metric_state(metric, outputs, targets), halves)
+        whole = _compute_metric_state(metric, outputs, targets)
+        is_additive = bool(whole) and all(
+            _is_sum_of(total, [half[key] for half in halves]) for key, total in whole.items()
+        )
         if not is_additive:
             log.warning(
                 "the metric %s cannot be summed over clients; client_%s_pooled stays empty",
@@ -412,21 +454,11 @@ def _compute_metric_state(metric: Any, outputs: Tensor, targets: Tensor) -> dict
     return dict(getattr(metric, "metric_state", {}))
 
 
-def _is_state_additive(
-    full_set_state: dict[str, Any], half_set_states: list[dict[str, Any]]
-) -> bool:
-    """Return whether a metric's statistics on two halves of a dataset sum to those on all of it.
-
-    Only such a metric can be pooled over clients. Each dict holds a torchmetrics state by name. The
-    result is False for an empty state, and unless corresponding values are tensors of one shape.
-    """
-    for key, total in full_set_state.items():
-        parts = [half[key] for half in half_set_states]
-        if not all(isinstance(t, Tensor) and t.shape == total.shape for t in (total, *parts)):
-            return False
-        if not torch.allclose(sum(map(to_float64, parts)), to_float64(total)):  # type: ignore[arg-type]
-            return False
-    return bool(full_set_state)
+def _is_sum_of(total: Any, parts: list[Any]) -> bool:
+    """Return whether `total` and `parts` are tensors of one shape, and the parts add up to it."""
+    if not all(isinstance(t, Tensor) and t.shape == total.shape for t in (total, *parts)):
+        return False
+    return torch.allclose(sum(map(to_float64, parts)), to_float64(total))  # type: ignore[arg-type]
 
 
 def _is_stateful_metric(metric: Any) -> bool:
@@ -461,44 +493,3 @@ def _check_metric(name: str, metric: Any) -> None:
 
 
 NO_METRICS = CustomMetrics()
-
-
-class ModelMetric:
-    """A metric that calls the model, such as the word error rate of generated text.
-
-    Give it in `simulate(metrics=...)`, or use the class as a decorator and name the function in a
-    `_target_`. It runs on the test set, the validation set and each client's test examples.
-
-    Args:
-        function: `function(model, batches)` returns a number, or a dict of numbers. The metric NAME
-            then has the column test_NAME, or test_NAME_KEY for each key. The model is in eval mode
-            and without gradients, and changes to it do not last. The batches are on the model's
-            device, and can be iterated repeatedly.
-        higher_is_better: Whether larger values are better. By default the function's attribute of
-            this name decides, or else the column's name.
-
-    >>> import fedlocal, torch
-    >>> @fedlocal.ModelMetric
-    ... def count_rows(model, batches):
-    ...     return sum(len(model(x)) for x, _ in batches)
-    >>> data = torch.randn(20, 2), torch.arange(20) % 3
-    >>> options = {"test": data, "metrics": {"rows": count_rows}, "device": "cpu"}
-    >>> result = fedlocal.simulate(torch.nn.Linear(2, 3), [data], fedlocal.Method(), 1, **options)
-    >>> result.history[-1]["test_rows"]
-    20.0
-    """
-
-    def __init__(self, function: Callable[..., Any], higher_is_better: bool | None = None) -> None:
-        if not callable(function) or isinstance(function, type):
-            raise ValueError(f"ModelMetric needs a function f(model, batches), got {function!r}")
-        if higher_is_better is None:
-            higher_is_better = getattr(function, "higher_is_better", None)
-        if not isinstance(higher_is_better, bool | None):
-            raise ValueError(f"higher_is_better must be True or False, got {higher_is_better!r}")
-        update_wrapper(self, function, updated=())
-        self.function = function
-        self.higher_is_better = higher_is_better
-
-    def __call__(self, model: Any, batches: Iterable[Any], **options: Any) -> Any:
-        """Call the function; `options` are its further arguments."""
-        return self.function(model, batches, **options)

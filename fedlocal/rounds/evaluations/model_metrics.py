@@ -55,31 +55,20 @@ def compute_model_metrics(
     """
     scores: Scores = {}
     seed %= 1 << 32
-    for name in metrics.model_metrics:
+    for name, metric in metrics.model_metrics.items():
         model = load_model()
         with (
             torch.no_grad(),
             use_global_seed(seed),
             use_seeded_global_generators(torch.tensor(seed), device),
         ):
-            scores |= _run_model_metric(metrics, name, model, batches, error_label)
+            if all(one.isfinite().all() for one in model.parameters() if one.requires_grad):
+                scores |= metrics.collect_scores(name, partial(metric, model, batches), error_label)
+            else:
+                scores |= dict.fromkeys(metrics.list_score_names(name), nan)
         # Two copies of a large model may not fit into memory.
         del model
     return scores
-
-
-def _run_model_metric(
-    metrics: CustomMetrics, name: str, model: nn.Module, batches: Iterable[Any], error_label: str
-) -> Scores:
-    """Call the user's metric `name` as `metric(model, batches)`, and return its scores by name.
-
-    The scores are NaN if the model's parameters are not finite, and None if the metric fails.
-    `error_label` labels the evaluation in error messages.
-    """
-    if not all(one.isfinite().all() for one in model.parameters() if one.requires_grad):
-        return dict.fromkeys(metrics.list_score_names(name), nan)
-    call = partial(metrics.model_metrics[name], model, batches)
-    return metrics.collect_scores(name, call, error_label)
 
 
 @torch.no_grad()
@@ -88,12 +77,8 @@ def run_model_metrics_on_copies(
 ) -> Scores:
     """Compute the user's metrics that take the model itself, each on a fresh copy of the model.
 
-    Args:
-        sim: The run.
-        x: The shared parameters, [P].
-        parts: Personal parameters and buffers of the model.
-        examples: The evaluation set.
-        error_label: Label of the round and the evaluation set, for error messages.
+    The model has the shared parameters x [P], and the personal parameters and buffers `parts`.
+    `error_label` names the round and the set in error messages.
 
     Raises:
         ValueError: A metric has changed frozen parameters that were too large to copy.
@@ -101,7 +86,14 @@ def run_model_metrics_on_copies(
     if not sim.metrics.model_metrics or not len(examples.x):
         return {}
     objective = sim.objective
-    task = objective.task or _build_task_for_batch_sizing(objective, x, parts, examples.x)
+    if objective.task is not None:
+        task = objective.task
+    elif not objective.separable or needs_per_dataset_batches(examples.x):
+        task = Task(is_rowwise=objective.separable)
+    else:
+        # The number of an example's logits limits the batch size.
+        count = compute_model_outputs(objective, x, parts, examples.x[:1], batch_size=1).numel()
+        task = Task(logit_count=count)
     size = sim.evaluate.batch_size
     # The default scores have warned of a set that is scored whole.
     size = size if task.is_rowwise else len(examples.x)
@@ -117,22 +109,6 @@ def run_model_metrics_on_copies(
             " no memory for a copy; do not write to frozen weights, for example by merging adapters"
         )
     return scores
-
-
-def _build_task_for_batch_sizing(
-    objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor
-) -> Task:
-    """Describe a model of plain (input, target) batches, so that its batch size can be chosen.
-
-    The returned `Task` says whether the model treats examples independently and, where this limits
-    the batch size, how many logits an example has. To count them, the model with the shared
-    parameters x and the personal parameters and buffers `parts` runs on the first of `inputs`.
-    """
-    if not objective.separable or needs_per_dataset_batches(inputs):
-        return Task(is_rowwise=objective.separable)
-    return Task(
-        logit_count=compute_model_outputs(objective, x, parts, inputs[:1], batch_size=1).numel()
-    )
 
 
 def _copy_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:

@@ -1,14 +1,10 @@
-"""Run a model on a set of examples in batches, and collect its outputs or their metrics.
-
-Split an evaluation set into batches, for a `Strategy` or a `fedlocal.Method`.
+"""Run a model on an evaluation set in batches, for a `Strategy` or a `fedlocal.Method`.
 
 A `DataLoader` keeps its batches. Other sets are cut into batches of at most `evaluate.batch_size`
 examples and `MAX_OUTPUT_ELEMENTS` logits, unless the model's outputs depend on their batch.
 
-Compute metrics batch by batch, for sets whose outputs would not fit into memory.
-
-A language model has a score for every vocabulary entry at every position: 200 MB for a text of 1024
-tokens.
+A set whose outputs would not fit into memory is scored in chunks. A language model, for example,
+has a score for every vocabulary entry at every position: 200 MB for a text of 1024 tokens.
 """
 
 from collections.abc import Callable, Sequence
@@ -80,9 +76,9 @@ def compute_model_outputs(
     """
     key = create_evaluation_rng_key(objective, seed, x)
     if not all(bool(t.isfinite().all()) for t in leaves((x, other_parts.personal))):
-        sample_output = compute_batch_output(objective, x, other_parts, inputs[:2], key)
+        sample_output = _compute_batch_output(objective, x, other_parts, inputs[:2], key)
         return sample_output.new_full((len(inputs), *sample_output.shape[1:]), nan)
-    forward = partial(compute_batch_output, objective, x, other_parts, key=key)
+    forward = partial(_compute_batch_output, objective, x, other_parts, key=key)
     _, is_random_in_eval = objective.random
     draws_per_batch = is_random_in_eval and objective.separable and len(inputs) > batch_size
     if needs_per_dataset_batches(inputs) or draws_per_batch:
@@ -93,9 +89,7 @@ def compute_model_outputs(
         return torch.cat([forward(inputs[rows], key=next(keys)) for rows in batches])
     joined = None
     if objective.rowwise and is_absent(key) and _is_cnn_on_cpu(objective, inputs):
-        joined = _try_channels_last(
-            objective, x, other_parts, inputs, batch_size=batch_size, compute_reference=forward
-        )
+        joined = _try_channels_last(objective, x, other_parts, inputs, batch_size, forward)
     if objective.separable and joined is None:
         joined = _try_compute_in_batches(
             lambda parts: [*map(forward, parts)], forward, inputs, batch_size
@@ -103,7 +97,7 @@ def compute_model_outputs(
     if joined is not None:
         return joined
     if len(inputs) > batch_size:
-        warn_of_ignored_batch_size(objective, batch_size)
+        _warn_of_ignored_batch_size(objective, batch_size)
     return forward(inputs)
 
 
@@ -115,19 +109,10 @@ def _try_channels_last(
     batch_size: int,
     compute_reference: Callable[[Tensor], Tensor],
 ) -> Tensor | None:
-    """Compute a CNN's outputs in channels-last format, which is faster on the CPU.
+    """Compute a CNN's outputs on images [n, C, H, W] in channels-last format, faster on the CPU.
 
-    Args:
-        objective: Model and loss.
-        x: The shared parameters, [P].
-        parts: Personal parameters and buffers of the model.
-        inputs: All images, [n, C, H, W].
-        batch_size: Maximum number of images per batch.
-        compute_reference: Computes a batch's outputs in the default format, as a check.
-
-    Returns:
-        The outputs, [n, ...]. None if all inputs fit in one batch, or if the model fails or gives
-        different outputs in this format.
+    `compute_reference` computes a batch's outputs in the default format. The result is None if all
+    inputs fit in one batch, or if the model fails or gives different outputs in this format.
     """
     # Cores that share a batch wait for one another at every operation, and for long where other
     # programs run. So each core takes separate batches, unless the model has code of the user,
@@ -142,7 +127,7 @@ def _try_channels_last(
     return None
 
 
-def compute_batch_output(
+def _compute_batch_output(
     objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor, key: Tree
 ) -> Tensor:
     """Run the model in eval mode on one batch, and return its outputs, [n, ...].
@@ -166,16 +151,10 @@ def _try_compute_in_batches(
     inputs: Tensor,
     batch_size: int,
 ) -> Tensor | None:
-    """Compute a model's outputs in batches, and verify that batching does not change them.
+    """Compute a model's outputs in batches; None if one batch is enough, or batching changes them.
 
-    Args:
-        compute_batches: Returns the outputs of a list of batches.
-        compute_reference: Returns the output of one batch, to check the first examples against.
-        inputs: All inputs, [n, ...].
-        batch_size: Batch size.
-
-    Returns:
-        The concatenated outputs; None if one batch is enough, or if the check fails.
+    `compute_batches` returns the outputs of a list of batches. `compute_reference` returns the
+    output of one batch, against which the first examples are checked.
     """
     if len(inputs) <= batch_size:
         return None
@@ -259,11 +238,11 @@ def split_evaluation_batches(task: Task, examples: ExampleSet, batch_size: int) 
     if not task.is_rowwise:
         requested_batches = split_into_eval_batches(examples.source.x, examples.rows, batch_size)
         if len(requested_batches) > len(batches):
-            warn_of_ignored_batch_size(task, batch_size)
+            _warn_of_ignored_batch_size(task, batch_size)
     return batches
 
 
-def warn_of_ignored_batch_size(warn_once_key: object, batch_size: int) -> None:
+def _warn_of_ignored_batch_size(warn_once_key: object, batch_size: int) -> None:
     """Warn that `evaluate.batch_size` is ignored, as the model needs the whole set in one batch.
 
     The default batch size causes no warning. `warn_once_key` is an object that identifies the run
@@ -291,7 +270,7 @@ def can_accumulate_scores(objective: Objective, metrics: CustomMetrics) -> bool:
       (class-weighted) cross-entropy; and all `metrics` can be computed from counts.
     """
     loss = objective.loss
-    is_plain = is_mean_over_tokens(objective.loss, objective.y)
+    is_plain = is_mean_over_tokens(loss, objective.y)
     if not objective.separable:
         return False
     if is_plain and not metrics.metrics:
@@ -312,15 +291,8 @@ def choose_scoring_chunk_size(
 ) -> int | None:
     """Return how many examples to score at a time, so that their outputs fit in memory.
 
-    The caller must have checked that the loss and the metrics can be accumulated over batches.
-
-    Args:
-        objective: Model and loss.
-        x: The shared parameters, [P].
-        parts: Personal parameters and buffers of the model.
-        inputs: Inputs of the set, [n, ...].
-        max_chunk_size: Upper bound of the result.
-        metrics: Metrics besides loss and accuracy.
+    The caller must have checked that the loss and the metrics can be accumulated over batches. The
+    model has the shared parameters x [P], and the personal parameters and buffers `parts`.
 
     Returns:
         The number of examples; None if the evaluation set is small enough to be scored at once, or
@@ -329,7 +301,7 @@ def choose_scoring_chunk_size(
     if len(inputs) < 2:
         return None
     key = create_evaluation_rng_key(objective, seed=0, like=x)
-    first_output = compute_batch_output(objective, x, parts, inputs[:1], key=key)
+    first_output = _compute_batch_output(objective, x, parts, inputs[:1], key=key)
     size = compute_max_batch_size(first_output.numel())
     if len(inputs) <= size or first_output.dim() <= objective.y.dim():
         return None

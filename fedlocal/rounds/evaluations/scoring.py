@@ -128,6 +128,20 @@ class ClientScore(NamedTuple):
     states: dict[str, MetricState]
 
 
+class ChunkScores(NamedTuple):
+    """The scores of one chunk of an evaluation set that is scored chunk by chunk.
+
+    Attributes:
+        values: Loss and accuracy, by name.
+        accuracy: Counts of correct and of all predictions.
+        weight: Total weight of the chunk's targets, which is the denominator of its mean loss.
+    """
+
+    values: Scores
+    accuracy: AccuracyCounts
+    weight: float
+
+
 @torch.no_grad()
 def score_model(
     objective: Objective,
@@ -161,9 +175,7 @@ def score_model(
     if accumulated:
         scores, _ = accumulated
         return scores
-    output = compute_model_outputs(
-        objective, x, parts, examples.x, batch_size=batch_size, seed=seed
-    )
+    output = compute_model_outputs(objective, x, parts, examples.x, batch_size, seed)
     evaluated = build_metric_inputs(objective, output, examples.y)
     scores, _ = score_outputs(objective, evaluated, metrics, error_label=place, seed=seed)
     return add_r2(scores, evaluated)
@@ -181,15 +193,7 @@ def try_score_in_chunks(
 ) -> tuple[Scores, AccuracyCounts] | None:
     """Evaluate a model on one chunk of examples at a time, to bound memory and to skip padding.
 
-    Args:
-        objective: Model and loss.
-        x: The shared parameters, [P].
-        parts: Personal parameters and buffers of the model.
-        examples: The evaluation set.
-        batch_size: Number of examples that the model sees at once.
-        seed: Seed of models and losses that draw random numbers in eval mode.
-        metrics: Metrics besides loss and accuracy.
-        error_label: Label of the round and the evaluation set, for error messages.
+    The arguments are those of `score_model`, with `error_label` for its `place`.
 
     Returns:
         The scores, and the counts of correct and of all predictions. None if the set need not be
@@ -211,15 +215,11 @@ def try_score_in_chunks(
     def score_part(group: Examples, rows: slice) -> ChunkScores:
         # Each part draws other random numbers.
         part_seed = seed + (rows.start or 0)
-        output = compute_model_outputs(
-            objective, x, parts, group.x[rows], batch_size=batch_size, seed=part_seed
-        )
+        output = compute_model_outputs(objective, x, parts, group.x[rows], batch_size, part_seed)
         evaluated = build_metric_inputs(objective, output, group.y[rows])
         if metrics.metrics:
             counts.add(evaluated)
-        values, count = score_outputs(
-            objective, evaluated, NO_METRICS, error_label="", seed=part_seed
-        )
+        values, count = score_outputs(objective, evaluated, NO_METRICS, "", part_seed)
         return ChunkScores(values, count, sum_target_weights(objective.loss, evaluated.targets))
 
     values, count = combine_chunk_scores(
@@ -228,20 +228,6 @@ def try_score_in_chunks(
         for rows in _slice_into_chunks(group.x, size)
     )
     return values | metrics.compute_all_with(counts.compute, error_label), count
-
-
-class ChunkScores(NamedTuple):
-    """The scores of one chunk of an evaluation set that is scored chunk by chunk.
-
-    Attributes:
-        values: Loss and accuracy, by name.
-        accuracy: Counts of correct and of all predictions.
-        weight: Total weight of the chunk's targets, which is the denominator of its mean loss.
-    """
-
-    values: Scores
-    accuracy: AccuracyCounts
-    weight: float
 
 
 def _slice_into_chunks(inputs: Tensor, size: int | None) -> Iterable[slice]:
@@ -312,7 +298,11 @@ def add_r2(scores: Scores, evaluated: Evaluated) -> Scores:
     from a user's metric is kept.
     """
     if evaluated.scoring.task == "regression":
-        return {"r2": compute_r2(evaluated)} | scores
+        try:
+            r2 = compute_metric(R2(), evaluated)
+        except ValueError:
+            r2 = None
+        return {"r2": r2} | scores
     return {"r2": None} | scores if evaluated.targets.is_floating_point() else scores
 
 
@@ -321,17 +311,24 @@ def add_perplexity(scores: Scores, loss: Callable[..., Tensor], targets: Tensor)
 
     Any other loss adds nothing. An existing "perplexity" from a user's metric is kept.
     """
-    if (value := scores["loss"]) is None or not is_token_nll_loss(loss, targets):
+    if (value := scores["loss"]) is None or not _is_token_nll_loss(loss, targets):
         return scores
     return {"perplexity": compute_perplexity(value)} | scores
 
 
-def compute_r2(evaluated: Evaluated) -> float | None:
-    """Return the coefficient of determination; None where it is undefined."""
-    try:
-        return compute_metric(R2(), evaluated)
-    except ValueError:
-        return None
+def has_perplexity(objective: Objective) -> bool:
+    """Return whether perplexity is defined: the loss is a mean token negative log-likelihood."""
+    return _is_token_nll_loss(objective.loss, objective.sample_targets)
+
+
+def compute_perplexity(loss: float) -> float:
+    """Return exp(loss), which may be infinite."""
+    return inf if loss > 709 else exp(loss)
+
+
+def _is_token_nll_loss(loss: Any, y: Tensor) -> bool:
+    """Return whether a loss is the mean negative log-likelihood of the tokens of sequences."""
+    return y.dim() == 2 and is_mean_over_tokens(loss, y) and not getattr(loss, "label_smoothing", 0)
 
 
 def build_metric_inputs(objective: Objective, output: Tensor, targets: Tensor) -> Evaluated:
@@ -375,11 +372,9 @@ def score_predictions(
     output, targets, rule, _ = evaluated
     count = AccuracyCounts(0, 0) if rule is None else count_correct(output, targets, rule)
     # A loss may leave NaN out, as `nansum` does, and would be best for a model without predictions.
-    loss = (
-        float(call_in_at_least_float32(criterion, output, targets.clone()))
-        if evaluated.is_defined
-        else nan
-    )
+    loss = nan
+    if evaluated.is_defined:
+        loss = float(call_in_at_least_float32(criterion, output, targets.clone()))
     ignores_all_targets = rule is not None and count.counted == 0 and isnan(loss)
     values = {
         "loss": None if ignores_all_targets else loss,
@@ -387,18 +382,3 @@ def score_predictions(
         **metrics.compute(evaluated, error_label),
     }
     return values, count
-
-
-def has_perplexity(objective: Objective) -> bool:
-    """Return whether perplexity is defined: the loss is a mean token negative log-likelihood."""
-    return is_token_nll_loss(objective.loss, objective.sample_targets)
-
-
-def compute_perplexity(loss: float) -> float:
-    """Return exp(loss), which may be infinite."""
-    return inf if loss > 709 else exp(loss)
-
-
-def is_token_nll_loss(loss: Any, y: Tensor) -> bool:
-    """Return whether a loss is the mean negative log-likelihood of the tokens of sequences."""
-    return y.dim() == 2 and is_mean_over_tokens(loss, y) and not getattr(loss, "label_smoothing", 0)

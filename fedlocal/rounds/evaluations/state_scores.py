@@ -1,4 +1,7 @@
-"""Score the global model or the clients' models of a run's state on its sets of examples."""
+"""Score the global model or the clients' models of a run's state on its sets of examples.
+
+The column `train_objective` adds the L2 term to the training loss.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
@@ -70,9 +73,8 @@ def compute_metric_columns(
         columns |= _compute_train_loss_columns(sim, x, parts, sim.train)
     for name, examples in list_held_out_sets(sim):
         place = f"round {state.round_index}, {name} set"
-        columns |= _convert_scores_to_columns(
-            sim, name, _score_model(sim, x, parts, examples, place)
-        )
+        set_scores = _score_model(sim, x, parts, examples, place)
+        columns |= _convert_scores_to_columns(sim, name, set_scores)
     return columns
 
 
@@ -102,31 +104,17 @@ def _collect_client_models(sim: Simulation, state: RunState) -> Tree:
     return None if parts is None else (compute_client_models_lazily(sim, state), parts)
 
 
-def _iterate_client_models(models: Tree, clients: IntArray) -> Iterator[tuple[Tensor, LocalParts]]:
-    """Yield the shared parameters, and the personal parameters and buffers, of each given client.
-
-    `models` holds that pair for all clients, with one row per client id.
-    """
-    return (take(models, client) for client in clients.tolist())
-
-
 def _score_honest_clients(
     sim: Simulation, models: Tree, examples: Examples, error_label: str | None = None
 ) -> Scores:
     """Evaluate each non-Byzantine client's model on the same examples, and average the scores.
 
-    Args:
-        sim: The run.
-        models: The shared parameters, and the personal parameters and buffers, of all clients.
-        examples: The evaluation set.
-        error_label: Names the round and the set in error messages; None skips the custom metrics.
+    `models` is the result of `_collect_client_models`; for `error_label` see `_score_model`.
     """
 
     def evaluate(clients: IntArray) -> list[Scores]:
-        return [
-            _score_model(sim, *model, examples, error_label)
-            for model in _iterate_client_models(models, clients)
-        ]
+        client_models = (take(models, client) for client in clients.tolist())
+        return [_score_model(sim, x, parts, examples, error_label) for x, parts in client_models]
 
     scores = map_clients(sim.population, sim.honest, evaluate)
     return _average_scores(sim.metrics.align_scores(scores))
@@ -150,12 +138,9 @@ def _average_client_metrics(sim: Simulation, state: RunState) -> Columns:
         return {}
 
     def score_clients(clients: IntArray) -> list[dict[str, float]]:
-        parts = zip(
-            _iterate_client_models(models, clients),
-            _sample_training_examples(sim, clients),
-            strict=True,
-        )
-        return [_compute_train_loss_columns(sim, *model, part) for model, part in parts]
+        client_models = (take(models, client) for client in clients.tolist())
+        pairs = zip(client_models, _sample_training_examples(sim, clients), strict=True)
+        return [_compute_train_loss_columns(sim, x, parts, sample) for (x, parts), sample in pairs]
 
     scores = map_clients(sim.population, sim.honest, score_clients)
     counted = [index for index, client_scores in enumerate(scores) if client_scores]
@@ -166,9 +151,8 @@ def _average_client_metrics(sim: Simulation, state: RunState) -> Columns:
     }
     for name, examples in list_held_out_sets(sim):
         place = f"round {state.round_index}, {name} set"
-        columns |= _convert_scores_to_columns(
-            sim, name, _score_honest_clients(sim, models, examples, place)
-        )
+        set_scores = _score_honest_clients(sim, models, examples, place)
+        columns |= _convert_scores_to_columns(sim, name, set_scores)
     return columns
 
 
@@ -184,7 +168,7 @@ def _compute_train_loss_columns(
         return {}
     if not reports_train_objective(sim):
         return {"train_loss": loss}
-    return {"train_loss": loss, TRAIN_OBJECTIVE: loss + compute_l2_term(sim, x, parts)}
+    return {"train_loss": loss, TRAIN_OBJECTIVE: loss + _compute_l2_term(sim, x, parts)}
 
 
 def _sample_training_examples(sim: Simulation, clients: IntArray) -> Iterator[Examples]:
@@ -211,12 +195,8 @@ def _score_model(
 ) -> Scores:
     """Evaluate one model on the examples, and return its scores by metric name.
 
-    Args:
-        sim: The run.
-        x: The model's shared parameters, [P].
-        parts: The model's personal parameters and buffers.
-        examples: The evaluation set.
-        error_label: Names the round and the set in error messages; None skips the custom metrics.
+    The model has the shared parameters `x` [P] and the personal parameters and buffers `parts`.
+    `error_label` names the round and the set in error messages; None skips the custom metrics.
     """
     metrics = NO_METRICS if error_label is None else sim.metrics
     objective = sim.objective
@@ -229,11 +209,9 @@ def _score_model(
             objective, x, parts, examples, batch_size, sim.seed, metrics, label
         )
         scores = result.values
-    return (
-        scores
-        if error_label is None
-        else scores | run_model_metrics_on_copies(sim, x, parts, examples, error_label)
-    )
+    if error_label is None:
+        return scores
+    return scores | run_model_metrics_on_copies(sim, x, parts, examples, error_label)
 
 
 def _average_scores(scores: Sequence[Scores]) -> Scores:
@@ -248,10 +226,8 @@ def _convert_scores_to_columns(sim: Simulation, set_name: str, scores: Scores) -
 
     A perplexity column is added if the run's loss defines one.
     """
-    objective = sim.objective
-    return prefix_score_names(
-        set_name, add_perplexity(scores, objective.loss, objective.sample_targets)
-    )
+    scores = add_perplexity(scores, sim.objective.loss, sim.objective.sample_targets)
+    return prefix_score_names(set_name, scores)
 
 
 def prefix_score_names(set_name: str, scores: Scores) -> Columns:
@@ -285,10 +261,6 @@ def check_needed_metrics_measurable(sim: Simulation, has_remote_clients: bool) -
 
     The settings are the stopping criterion `goal.metric`, and the loss from which an adaptive
     schedule chooses the number of local steps.
-
-    Args:
-        sim: The run.
-        has_remote_clients: Whether the clients run on other machines.
     """
     period = sim.strategy.period
     empty_columns = list_unmeasurable_columns(sim, has_remote_clients)
@@ -330,7 +302,7 @@ def reports_train_objective(sim: Simulation) -> bool:
     return not any(TRAIN_OBJECTIVE in extension.columns(sim) for extension in sim.extensions)
 
 
-def compute_l2_term(sim: Simulation, x: Tensor, parts: LocalParts) -> float:
+def _compute_l2_term(sim: Simulation, x: Tensor, parts: LocalParts) -> float:
     """Compute the L2 penalty: coefficient / 2 times the squared norm of the trained parameters.
 
     These are the shared parameters x [P] and the personal parameters in `parts`. The coefficient is

@@ -165,7 +165,10 @@ def read_availability(
         check_number("availability.repeat_seconds", repeat_seconds, above=0)
     head = read_decompressed_bytes(file)[:4]
     if head.startswith(b"\x80"):
-        columns, count = _parse_fedscale_trace(file, _load_plain_pickle(file))
+        advice = "only dictionaries, lists and numbers are read; write them as JSON"
+        with wrap_parse_errors(file, "a pickled trace", advice):
+            content = _RestrictedUnpickler(io.BytesIO(read_decompressed_bytes(file))).load()
+        columns, count = _parse_fedscale_trace(file, content)
     elif head not in (EXCEL_MAGIC, PARQUET_MAGIC) and read_text(file).lstrip().startswith("{"):
         columns, count = _parse_fedscale_trace(file, read_json(file))
     else:
@@ -193,9 +196,8 @@ def _read_table_trace(file: Path) -> tuple[IntervalColumns, int | None]:
     """Read the clients' online intervals from a table with the columns client, start and end.
 
     Returns:
-        A pair. The first element holds four arrays: each interval's client index, start, end and
-        repeat period (always infinity). The second is the number of distinct client names, or None
-        if the table gives integer client ids.
+        The intervals, which never repeat, and the number of distinct client names. That number is
+        None if the table gives integer client ids.
 
     Raises:
         FileRefused: A column or a cell is missing or invalid.
@@ -229,14 +231,7 @@ def _read_table_trace(file: Path) -> tuple[IntervalColumns, int | None]:
 
 
 def _parse_fedscale_trace(file: Path, file_content: Any) -> tuple[IntervalColumns, int]:
-    """Convert `file_content`, the loaded content of a FedScale trace file, to online intervals.
-
-    `file` is only named in errors.
-
-    Returns:
-        A pair: four arrays with each interval's client index, start, end and repeat period; and the
-        number of clients in the trace.
-    """
+    """Convert the content of a FedScale trace to online intervals and its number of clients."""
     entries: list[int] = []
     times: list[tuple[float, float, float]] = []
     advice = "it needs for each client the lists active and inactive, and finish_time"
@@ -269,14 +264,7 @@ def _parse_sorted_numbers(values: Any) -> FloatArray:
 
 
 class _RestrictedUnpickler(pickle.Unpickler):
-    """An unpickler for dictionaries, lists, strings and numbers, which refuses all classes."""
+    """Unpickles built-in containers and numbers; it refuses all classes, and so runs no code."""
 
     def find_class(self, module_name: str, global_name: str, /) -> Any:
         raise pickle.UnpicklingError(f"it holds a {module_name}.{global_name}")
-
-
-def _load_plain_pickle(file: Path) -> Any:
-    """Load a pickle of built-in containers and numbers, without running any code in it."""
-    advice = "only dictionaries, lists and numbers are read; write them as JSON"
-    with wrap_parse_errors(file, "a pickled trace", advice):
-        return _RestrictedUnpickler(io.BytesIO(read_decompressed_bytes(file))).load()

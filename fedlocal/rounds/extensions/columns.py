@@ -1,9 +1,7 @@
 """Optional columns of the metrics: tokens, the distance to a known minimum, and heterogeneity.
 
-Measures of heterogeneity, as optional columns of the metrics.
-
-A run has the same columns in every round. A cell is None where the quantity is not defined and, for
-quantities that need every client, in rounds without an evaluation.
+A run has the same columns in every round. A measure of heterogeneity is None where it is not
+defined and, if it needs every client, in rounds without an evaluation.
 """
 
 from collections.abc import Sequence
@@ -145,45 +143,31 @@ class Diagnostics(Extension):
         return bool(self.names)
 
     def measure(self, sim: Simulation, now: Outcome, due: bool) -> dict[str, float | None]:
-        return diagnose(sim, now.after, now.received, due)
+        state = now.after
+        received = now.received
+        requested = (sim.find(Diagnostics) or Diagnostics(())).names
+        columns = {}
+        if due and GRADIENT_COLUMNS.intersection(requested) and sim.train is not None:
+            columns |= _summarize_honest_gradients(sim, state)
+        if due and "consensus_distance" in requested:
+            columns["consensus_distance"] = _compute_total_variance(
+                select_honest_rows(sim, compute_client_models(sim, state))
+            )
+        if requested and received is not None:
+            columns["staleness"] = float(received.ages.mean()) + get_round_staleness(sim)
+        if received is not None and UPDATE_COLUMNS.intersection(requested):
+            columns |= _summarize_honest_updates(sim, received)
+        return {name: columns.get(name) for name in requested}
 
 
-def diagnose(
-    sim: Simulation, state: RunState, received: ReceivedUpdates | None, due: bool
-) -> dict[str, float | None]:
-    """Compute the heterogeneity diagnostics that the run requests, by column name.
+def _summarize_honest_gradients(sim: Simulation, state: RunState) -> dict[str, float | None]:
+    """Return the diversity and the variance of the non-Byzantine clients' full-batch gradients.
 
-    Args:
-        sim: The run.
-        state: State after the round.
-        received: Updates that the server applied in the round; None if there were none.
-        due: Whether the round has an evaluation. If not, only the diagnostics of the received
-            updates are computed, and the others are None.
-    """
-    requested = (sim.find(Diagnostics) or Diagnostics(())).names
-    columns = {}
-    if due and GRADIENT_COLUMNS.intersection(requested) and sim.train is not None:
-        columns |= _summarize_gradients(_compute_honest_gradients(sim, state))
-    if due and "consensus_distance" in requested:
-        columns["consensus_distance"] = _compute_total_variance(
-            select_honest_rows(sim, compute_client_models(sim, state))
-        )
-    if requested and received is not None:
-        columns["staleness"] = float(received.ages.mean()) + get_round_staleness(sim)
-    if received is not None and UPDATE_COLUMNS.intersection(requested):
-        columns |= _summarize_updates(_decode_honest_updates(sim, received))
-    return {name: columns.get(name) for name in requested}
-
-
-def _compute_honest_gradients(sim: Simulation, state: RunState) -> Tensor | None:
-    """Compute each non-Byzantine client's full-batch gradient at the evaluated global model.
-
-    The result has one row [P] per client. It is None if the clients' personal parameters are on
-    other machines.
+    The result is {} if the clients' personal parameters are on other machines.
     """
     parts = sim.population.collect_personal_parts(sim, state)
     if parts is None:
-        return None
+        return {}
     x = compute_consensus_model(sim, state)
     clients = sim.honest
     plan = RoundPlan(
@@ -195,43 +179,33 @@ def _compute_honest_gradients(sim: Simulation, state: RunState) -> Tensor | None
         current=np.zeros_like(clients, dtype=bool),
     )
     parts = take(parts, torch.from_numpy(clients))
-    return compute_cohort_gradients(sim, plan, x.expand(len(clients), -1), parts)
-
-
-def _decode_honest_updates(sim: Simulation, received: ReceivedUpdates) -> Tensor:
-    """Decompress the received updates, and return one row [P] per non-Byzantine sender."""
-    messages = received.uploads.message
-    noise = received.noise
-    updates = sim.strategy.uplink.decode_rows(messages, noise, len(sim.start))
-    if not len(sim.byzantine):
-        return updates
-    return updates[torch.from_numpy(np.isin(received.members, sim.honest)).to(updates.device)]
-
-
-def _summarize_gradients(gradients: Tensor | None) -> dict[str, float | None]:
-    """Return the diversity and the variance of the clients' gradients [K, P], by column name."""
-    if gradients is None:
-        return {}
+    gradients = compute_cohort_gradients(sim, plan, x.expand(len(clients), -1), parts)
+    # Free them before the gradients are squared.
+    del x, parts
     total = float(gradients.sum(0).square().sum())
-    diversity = float(gradients.square().sum()) / total if total else None
     return {
-        "gradient_diversity": diversity,
+        "gradient_diversity": float(gradients.square().sum()) / total if total else None,
         "gradient_variance": _compute_total_variance(gradients),
     }
 
 
-def _summarize_updates(updates: Tensor) -> dict[str, float | None]:
-    """Return the mean norm of the updates [S, P] and their mean cosine with the mean update."""
+def _summarize_honest_updates(
+    sim: Simulation, received: ReceivedUpdates
+) -> dict[str, float | None]:
+    """Return the non-Byzantine updates' mean norm, and their mean cosine with their mean."""
+    updates = sim.strategy.uplink.decode_rows(
+        received.uploads.message, received.noise, len(sim.start)
+    )
+    if len(sim.byzantine):
+        is_honest = torch.from_numpy(np.isin(received.members, sim.honest))
+        updates = updates[is_honest.to(updates.device)]
     if len(updates) == 0:
         return {}
     mean = updates.mean(0)
     norms = l2_norm(updates)
     norm_products = (norms * l2_norm(mean)).clamp(min=torch.finfo(norms.dtype).tiny)
     cosines = (updates * mean).sum(1) / norm_products
-    return {
-        "drift_norm": float(norms.mean()),
-        "update_cosine": float(cosines.mean()),
-    }
+    return {"drift_norm": float(norms.mean()), "update_cosine": float(cosines.mean())}
 
 
 def _compute_total_variance(rows: Tensor) -> float:

@@ -96,11 +96,7 @@ def count_bytes_per_message(
 def pack(header: Header, tree: Tree, layout: Tree, dtype: torch.dtype) -> bytes:
     """Serialize one message to bytes: header, checksum and fields.
 
-    Args:
-        header: Its header.
-        tree: Its tensors, with the numbers of elements that the layout declares.
-        layout: A `Field` per tensor.
-        dtype: Dtype of the floating-point fields.
+    `layout` has a `Field` for each tensor of `tree`, and `dtype` is that of floating-point fields.
     """
     fields = list(_pack_tree(tree, layout, dtype))
     dtype_code, _ = DTYPES[dtype]
@@ -189,7 +185,11 @@ def unpack_stacked_messages(
             flags = read(layout.flag, sample.flag, count)
             is_sent = flags.reshape(count) != 0
             body = read(layout.body, sample.body, int(is_sent.sum()))
-            return flags, tree_map(lambda rows: _insert_zero_rows(rows, is_sent), body)
+
+            def insert_zero_rows(rows: Tensor) -> Tensor:
+                return rows.new_zeros(count, *rows.shape[1:]).index_put_((is_sent,), rows)
+
+            return flags, tree_map(insert_zero_rows, body)
         return tuple(read(*pair, count) for pair in zip(layout, sample, strict=True))
 
     return unflatten_like(sample, leaves(read(layout, sample, num_messages)))
@@ -198,11 +198,6 @@ def unpack_stacked_messages(
 def _repeat_field(field: Field, count: int) -> Field:
     """Return the wire format of `count` concatenated tensors that each have the format `field`."""
     return field._replace(length=count * field.length)
-
-
-def _insert_zero_rows(rows: Tensor, row_mask: Tensor) -> Tensor:
-    """Place `rows` where the mask `row_mask` is True, with rows of zeros elsewhere."""
-    return rows.new_zeros(len(row_mask), *rows.shape[1:]).index_put_((row_mask,), rows)
 
 
 def _compute_checksum(head: bytes, body: list[memoryview]) -> bytes:
@@ -271,20 +266,14 @@ def _unpack_tree(body: memoryview, layout: Tree, dtype: torch.dtype) -> tuple[Tr
     parts: list[Tree] = []
     for part in layout:
         if isinstance(layout, OptionalField) and parts and not parts[0].any():
-            parts.append(_build_zero_tree(part, dtype))
-            continue
-        tree, body = _unpack_tree(body, part, dtype)
+            zeros = memoryview(bytes(_count_body_bytes(part, dtype)))
+            tree, _ = _unpack_tree(zeros, part, dtype)
+        else:
+            tree, body = _unpack_tree(body, part, dtype)
         parts.append(tree)
     if hasattr(layout, "_fields"):
         return type(layout)(*parts), body
     return tuple(parts), body
-
-
-def _build_zero_tree(layout: Tree, dtype: torch.dtype) -> Tree:
-    """Return a zero tensor for each field of `layout`, to replace data that a sender omitted."""
-    zero_bytes = memoryview(bytes(_count_body_bytes(layout, dtype)))
-    tree, _ = _unpack_tree(zero_bytes, layout, dtype)
-    return tree
 
 
 def _count_field_bytes(field: Field, dtype: torch.dtype) -> int:
@@ -317,17 +306,12 @@ def _unpack_field(data: memoryview, field: Field, dtype: torch.dtype) -> Tensor:
     """
     if field.bits == 0:
         # A copy: frombuffer gives read-only memory, which torch warns about.
-        return torch.from_numpy(_copy_aligned(data).view(DTYPES[dtype][1]))
+        # NumPy allocates large arrays in huge pages, which are cheaper than torch's.
+        padded = np.empty(len(data) + ALIGNMENT, np.uint8)
+        aligned = padded[-padded.ctypes.data % ALIGNMENT :][: len(data)]
+        aligned[:] = np.frombuffer(data, np.uint8)
+        return torch.from_numpy(aligned.view(DTYPES[dtype][1]))
     values = unpack_bits(bytes(data), field.bits, field.length)
     if field.limit and values.max(initial=0) >= field.limit:
         raise ValueError(f"integers below {field.limit} were expected, got {values.max()}")
     return torch.from_numpy(values)
-
-
-def _copy_aligned(data: memoryview) -> NDArray[np.uint8]:
-    """Copy bytes to a writable array whose address is a multiple of `ALIGNMENT`."""
-    # NumPy allocates large arrays in huge pages, which are cheaper than torch's.
-    padded = np.empty(len(data) + ALIGNMENT, np.uint8)
-    copy = padded[-padded.ctypes.data % ALIGNMENT :][: len(data)]
-    copy[:] = np.frombuffer(data, np.uint8)
-    return copy

@@ -62,12 +62,7 @@ def unpack_upload(
 ) -> Upload:
     """Deserialize one client's upload, and check that it answers the planned round.
 
-    Args:
-        form: The run's upload format.
-        data: The bytes that `pack_upload` produced.
-        client: Id of the expected sender.
-        plan: Plan of the round, with the expected round index and number of local steps.
-        like: A tensor with the model's dtype and device.
+    `form` is the run's upload format, and `like` a tensor with the model's dtype and device.
 
     Raises:
         ValueError: The message has an unexpected format, sender, round or number of local steps.
@@ -87,13 +82,8 @@ def pack_broadcast(
     """Serialize the server's message to the clients that start from one global model.
 
     The message also carries the server's other broadcast values, such as control variates.
-
-    Args:
-        sim: The run.
-        state: State of the run at the start of the round.
-        model_index: Index of the global model; 0 if all clients share one.
-        send_full_model: Whether to send the full model, instead of its encoded change since the
-            last round.
+    `model_index` is 0 if all clients share one model. Without `send_full_model`, the message holds
+    the model's encoded change since the last round.
     """
     server = state.server
     formats = sim.messages
@@ -116,14 +106,8 @@ def unpack_broadcast(
 ) -> Broadcast:
     """Deserialize the server's message on a client, and reconstruct the global model from it.
 
-    Args:
-        sim: The run.
-        data: The result of `pack_broadcast`.
-        model_index: Index of the global model that the message must be for; 0 if all clients share
-            one.
-        round_index: The round that begins.
-        previous_model: The client's copy of last round's model, [P], if the message holds only the
-            model's change; None if it holds the full model.
+    The message of `pack_broadcast` must be for this global model and round. If it holds only the
+    model's change, `previous_model` is the client's copy of last round's model, [P]; else None.
     """
     like = sim.start
     formats = sim.messages

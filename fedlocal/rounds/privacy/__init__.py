@@ -1,9 +1,9 @@
-"""Differential privacy: mechanisms, accounting, and checks that the guarantee holds.
+"""Differential privacy: mechanisms, budgets, and checks that the guarantee holds.
 
-`client`, `ftrl` and `example` each implement the command-line option of that name. `accounting`
-computes epsilon, and calibrates the noise to a given epsilon. The three modules of checks reject
-the parts of a run that would leak more. The noise is that of `slots/mixing/private.py` for clients,
-and of `objective/steps/private_gradients.py` for examples.
+`client` implements `privacy=client` and `privacy=ftrl`, and `example` implements `privacy=example`.
+`checks` rejects the parts of a run that would leak more. `rounds/privacy_accounting.py` computes
+epsilon, and calibrates the noise to a given epsilon. The noise is that of `slots/mixing/private.py`
+for clients, and of `objective/steps/private_gradients.py` for examples.
 """
 
 from fedlocal.rounds.privacy.base import GaussianNoise, Privacy

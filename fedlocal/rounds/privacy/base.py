@@ -3,19 +3,16 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from fedlocal.rounds.privacy_accounting import Account, Cohorts, calibrate_noise
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Strategy
 from fedlocal.slots.sampling import Sampling
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
-
-if TYPE_CHECKING:
-    from fedlocal.rounds.simulation import Simulation
-
 
 RELEASE_DESCRIPTION = (
     "the model after every round; the simulation's own measurements on the clients' examples, such"

@@ -1,16 +1,14 @@
-"""Keep a run within its privacy budget: end it in time, or refuse it before training.
-
-Account for privacy loss outside training: preprocessing, class weights, model selection.
+"""Account for privacy loss outside training, and keep a run within its privacy budget.
 
 `list_preprocessing_privacy_costs` lists the statistics of the clients' examples that were used to
 prepare the run, and `list_tuning_privacy_costs` the decisions based on metrics of these examples.
-The account adds these privacy costs to that of the rounds.
+The account adds these privacy costs to that of the rounds. A run that would exceed its budget is
+ended in time, or refused before training.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from math import inf, isfinite
-from typing import TYPE_CHECKING
 
 import numpy as np
 from torch import nn
@@ -25,9 +23,6 @@ from fedlocal.rounds.privacy_accounting import PrivacyCost
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.period import Period
 from fedlocal.utils.run_warnings import get_logger
-
-if TYPE_CHECKING:
-    from fedlocal.rounds.simulation import Simulation
 
 log = get_logger(__name__)
 
@@ -50,10 +45,8 @@ class BudgetExceeded(ValueError):
 def check_privacy_budget(sim: Simulation, epsilon: float | None) -> None:
     """Raise BudgetExceeded unless a run keeps its budget, if it has one.
 
-    Args:
-        sim: The run, with its costs outside the rounds, and shortened to a goal on epsilon.
-        epsilon: Any `privacy.epsilon`, which the rounds spend whole. A goal on epsilon leaves
-            room for finite further costs.
+    `sim` has its costs outside the rounds, and is shortened to a goal on epsilon. `epsilon` is any
+    `privacy.epsilon`, which the rounds spend whole. A goal leaves room for finite further costs.
     """
     account = sim.account
     # A site leaves this to its server, which knows the costs of all sites.
@@ -171,19 +164,22 @@ def list_tuning_privacy_costs(
     """Yield a privacy cost for each decision that may depend on metrics of the clients' data.
 
     The decisions are when to stop, which round to keep as the best, and how many local steps to
-    take. They use no noise, so their cost on the clients' examples is infinite.
-
-    Args:
-        sim: The run.
-        is_of_clients: Whether the sets `test` and `validation` hold the clients' examples; a set
-            of unknown origin is absent.
+    take. They use no noise, so their cost on the clients' examples is infinite. `is_of_clients`
+    says whether the sets `test` and `validation` hold the clients' examples; a set of unknown
+    origin is absent.
     """
     goal = sim.goal
     best = sim.keep_best
     settings_by_column = {} if best is None else {best.column: "checkpoint.best"}
     if goal.ends_run:
         settings_by_column[goal.column] = "goal.metric"
-    yield from _list_step_rule_privacy_costs(sim.strategy.period)
+    period = sim.strategy.period
+    # A custom period may read metrics without declaring them. This cost serves as a warning.
+    if type(period).observe is not Period.observe and period.column is None:
+        remedy = (
+            "there is no privacy cost if the period reads neither losses nor accuracies of clients"
+        )
+        yield PrivacyCost(f"the metrics that period={type(period).__name__} reads", None, remedy)
     for column, key in settings_by_column.items():
         name = column.partition("_")[0]
         examples = f"{name} examples"
@@ -199,19 +195,6 @@ def list_tuning_privacy_costs(
                 inf,
                 remedy,
             )
-
-
-def _list_step_rule_privacy_costs(period: Period) -> Iterator[PrivacyCost]:
-    """Yield a privacy cost if the rule for the number of local steps may read client metrics.
-
-    This is so for a custom `Period` that overrides `observe` without declaring the metric that it
-    reads. The cost has no epsilon, and serves as a warning.
-    """
-    if type(period).observe is not Period.observe and period.column is None:
-        remedy = (
-            "there is no privacy cost if the period reads neither losses nor accuracies of clients"
-        )
-        yield PrivacyCost(f"the metrics that period={type(period).__name__} reads", None, remedy)
 
 
 def add_privacy_costs(

@@ -1,9 +1,9 @@
-"""Refuse parts of a run that would leak client data outside of the privacy mechanism."""
+"""Refuse parts of a run that would leak client data, or break the assumptions of DP-SGD."""
 
 from dataclasses import replace
 from functools import partial
 from math import ceil
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import numpy as np
 import torch
@@ -34,10 +34,6 @@ from fedlocal.slots.mixing import Screening, WeightedMean
 from fedlocal.slots.sampling import UniformSampling
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import Tree, leaves
-
-if TYPE_CHECKING:
-    from fedlocal.rounds.simulation import Simulation
-
 
 # Beginnings of the columns that are measured on examples which the clients do not train on.
 PUBLIC_COLUMN_PREFIXES = ("test_", "validation_", "epsilon")
@@ -238,16 +234,7 @@ def _has_leaves(tree: Tree) -> bool:
 def _reject_unaccounted_leak(
     setting: str, leaked_data: str, remedy: str, accounted_data: str = "the clipped sum"
 ) -> NoReturn:
-    """Raise ValueError for a setting that reveals client data outside the privacy accounting.
-
-    The arguments are phrases of the error message.
-
-    Args:
-        setting: The offending setting.
-        leaked_data: The data that the setting reads.
-        remedy: The setting to use instead.
-        accounted_data: The data that the privacy accounting does cover.
-    """
+    """Raise ValueError for a setting that reveals client data outside the privacy accounting."""
     raise ValueError(
         f"{setting} reads {leaked_data} in addition to {accounted_data}, which privacy does not"
         f" account for; use {remedy}"

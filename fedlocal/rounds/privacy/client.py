@@ -3,7 +3,7 @@
 from abc import abstractmethod
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 
@@ -27,6 +27,7 @@ from fedlocal.rounds.privacy_accounting import (
     check_accountant_installed,
     compute_gaussian_epsilon,
 )
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Strategy
 from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, PrivateMean, TreeMean
 from fedlocal.slots.sampling import (
@@ -39,9 +40,6 @@ from fedlocal.slots.sampling import (
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.run_warnings import get_logger
-
-if TYPE_CHECKING:
-    from fedlocal.rounds.simulation import Simulation
 
 log = get_logger(__name__)
 
@@ -146,10 +144,6 @@ class ClientPrivacy(NoisySum):
         check_number("privacy.clip_rate", self.clip_rate, least=0)
         if not 0 < self.quantile < 1:
             raise ValueError(f"privacy.quantile must be in (0, 1), got {self.quantile}")
-        self._check_noise_placement()
-
-    def _check_noise_placement(self) -> None:
-        """Raise ValueError if `place`, who adds the noise, is unknown or has a conflict."""
         if self.place not in ("server", "clients"):
             raise ValueError(f"privacy.place must be server or clients, got {self.place!r}")
         if self.answers is not None:

@@ -1,10 +1,13 @@
-"""`privacy=example` (DP-SGD): add noise to clipped per-example gradients in each local step."""
+"""`privacy=example` (DP-SGD): add noise to clipped per-example gradients in each local step.
+
+In a deployment on the sites' own data, each site has its own noise multiplier; see `SiteAccount`.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from math import inf
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -34,20 +37,81 @@ from fedlocal.rounds.privacy_accounting import (
     check_accountant_installed,
     compute_epsilon_curve,
 )
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Strategy
 from fedlocal.slots.mixing import FLTrust
 from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.machine.device import has_float64
-from fedlocal.utils.run_warnings import get_logger
-
-if TYPE_CHECKING:
-    from fedlocal.rounds.simulation import Simulation
-
-log = get_logger(__name__)
 
 # Samplings whose cohorts follow from the round alone, where all clients are available.
 PREDICTABLE_SAMPLINGS = UniformSampling, PoissonSampling, RoundRobin, Fixed
+
+
+@dataclass(frozen=True)
+class ExamplePrivacy(GaussianNoise):
+    """Example-level differential privacy (DP-SGD), which protects each training example.
+
+    In each local step a client clips the per-example gradients, adds Gaussian noise to their sum,
+    and divides by the expected batch size.
+
+    Reference: Abadi et al. 2016. https://arxiv.org/abs/1607.00133
+
+    Attributes:
+        clip: Clipping norm C of each example's gradient.
+        noise: Noise multiplier: the noise's standard deviation divided by `clip`. None calibrates
+            the noise to `epsilon`, or uses 1 without `epsilon`.
+        epsilon: Privacy budget of the whole run, as an alternative to `noise`.
+        delta: The delta of (epsilon, delta)-DP. It should be far below 1 / number of a client's
+            examples.
+        rounds: Number of rounds for which the noise is calibrated to `epsilon`; None uses the
+            rounds of the run. A run may be extended up to this number.
+        seed: A seed for the noise, which makes the run a repeatable simulation: epsilon does not
+            hold against anyone who knows it. None draws a secret key.
+        assume_public: States that no client's data went into the evaluation sets, initial weights
+            and statistics whose origin the run cannot verify, which a budget otherwise refuses.
+    """
+
+    def method(
+        self, strategy: Strategy, num_clients: int, participation: float, rounds: int
+    ) -> PrivateMethod:
+        check_accountant_installed()
+        check_no_gradient_or_loss_readers(strategy)
+        return PrivateMethod(strategy, None)
+
+    def applied(self, sim: Simulation) -> Simulation:
+        mixing = sim.strategy.mixing
+        public = isinstance(mixing, FLTrust) and mixing.public
+        server = None if public else sim.find(ServerTraining)
+        if server is not None:
+            sim = sim.with_extension(replace(server, is_private=True))
+        largest = int(_count_private_examples(sim).max())
+        if self.delta >= 1 / largest:
+            raise ValueError(
+                f"privacy.delta={self.delta:g} is large enough to reveal one of the {largest}"
+                " examples of a client; use a delta far below 1 / examples, for example"
+                f" {0.1 / largest:.1g}"
+            )
+        facts = {
+            "protected": "an example of a client" + " or of the server" * (server is not None),
+            "clip": self.clip,
+            "noise_added_by": "clients, in each local step",
+            "released": f"all messages of every client, and {RELEASE_DESCRIPTION}",
+        }
+        # A subclass that changes the mechanism draws its noise from the key of its node.
+        if sim.clients.here is not None and type(self).applied is ExamplePrivacy.applied:
+            account = _create_site_accountant(self, sim, facts)
+        else:
+            account = self.account(
+                build_dp_sgd_accounting_inputs(sim), sim.strategy, sim.rounds, facts
+            )
+        private = PrivateGradients(float(self.clip), account.noise, has_float64(sim.start.device))
+        return replace(sim, objective=replace(sim.objective, private=private), account=account)
+
+    def check(self, sim: Simulation) -> None:
+        check_one_gradient_per_step(sim)
+        check_per_example_gradients(sim)
+        check_no_stopping_on_client_data(sim)
 
 
 @dataclass(frozen=True, eq=False)
@@ -102,12 +166,12 @@ class LocalBatches(Cohorts):
         """Return the largest epsilon of the clients after these numbers of steps, [K]."""
         costs = (
             Account(PoissonCohorts(1, rate), noise, delta).epsilon(steps) or 0.0
-            for rate, steps in find_max_epsilon_candidates(self.rates, taken)
+            for rate, steps in _find_max_epsilon_candidates(self.rates, taken)
         )
         return max(costs, default=0.0)
 
 
-def find_max_epsilon_candidates(
+def _find_max_epsilon_candidates(
     sampling_rates: FloatArray, steps: IntArray
 ) -> Iterator[tuple[float, int]]:
     """Yield (sampling rate, steps) of the clients that may have the largest DP-SGD epsilon.
@@ -115,7 +179,7 @@ def find_max_epsilon_candidates(
     Epsilon grows with a client's example sampling rate and with its number of steps. So only the
     clients on the Pareto front of `sampling_rates` and `steps` need to be evaluated.
 
-    >>> list(find_max_epsilon_candidates(np.array([0.1, 0.5, 0.2, 0.1]), np.array([9, 3, 3, 8])))
+    >>> [*_find_max_epsilon_candidates(np.array([0.1, 0.5, 0.2, 0.1]), np.array([9, 3, 3, 8]))]
     [(0.5, 3), (0.1, 9)]
     """
     max_steps = 0
@@ -135,7 +199,7 @@ def build_dp_sgd_accounting_inputs(sim: Simulation) -> LocalBatches:
     sampling = sim.strategy.sampling
     period = sim.strategy.period
     everyone = np.arange(len(sim.clients))
-    sizes = count_private_examples(sim)
+    sizes = _count_private_examples(sim)
     server = np.arange(len(everyone), len(sizes))
     # The closure must not capture `sim`, which cached accounts would keep in memory.
     participation = sim.participation
@@ -163,7 +227,7 @@ def build_dp_sgd_accounting_inputs(sim: Simulation) -> LocalBatches:
     )
 
 
-def count_private_examples(sim: Simulation) -> IntArray:
+def _count_private_examples(sim: Simulation) -> IntArray:
     """Return the number of examples that DP-SGD protects at each client.
 
     If the server also trains on private examples, their number is appended as a last entry.
@@ -171,72 +235,6 @@ def count_private_examples(sim: Simulation) -> IntArray:
     server = sim.find(ServerTraining)
     server_sizes = [len(server.root.x)] if server is not None and server.is_private else []
     return np.append(sim.clients.sizes, server_sizes).astype(np.int64)
-
-
-@dataclass(frozen=True)
-class ExamplePrivacy(GaussianNoise):
-    """Example-level differential privacy (DP-SGD), which protects each training example.
-
-    In each local step a client clips the per-example gradients, adds Gaussian noise to their sum,
-    and divides by the expected batch size.
-
-    Reference: Abadi et al. 2016. https://arxiv.org/abs/1607.00133
-
-    Attributes:
-        clip: Clipping norm C of each example's gradient.
-        noise: Noise multiplier: the noise's standard deviation divided by `clip`. None calibrates
-            the noise to `epsilon`, or uses 1 without `epsilon`.
-        epsilon: Privacy budget of the whole run, as an alternative to `noise`.
-        delta: The delta of (epsilon, delta)-DP. It should be far below 1 / number of a client's
-            examples.
-        rounds: Number of rounds for which the noise is calibrated to `epsilon`; None uses the
-            rounds of the run. A run may be extended up to this number.
-        seed: A seed for the noise, which makes the run a repeatable simulation: epsilon does not
-            hold against anyone who knows it. None draws a secret key.
-        assume_public: States that no client's data went into the evaluation sets, initial weights
-            and statistics whose origin the run cannot verify, which a budget otherwise refuses.
-    """
-
-    def method(
-        self, strategy: Strategy, num_clients: int, participation: float, rounds: int
-    ) -> PrivateMethod:
-        check_accountant_installed()
-        check_no_gradient_or_loss_readers(strategy)
-        return PrivateMethod(strategy, None)
-
-    def applied(self, sim: Simulation) -> Simulation:
-        mixing = sim.strategy.mixing
-        public = isinstance(mixing, FLTrust) and mixing.public
-        server = None if public else sim.find(ServerTraining)
-        if server is not None:
-            sim = sim.with_extension(replace(server, is_private=True))
-        largest = int(count_private_examples(sim).max())
-        if self.delta >= 1 / largest:
-            raise ValueError(
-                f"privacy.delta={self.delta:g} is large enough to reveal one of the {largest}"
-                " examples of a client; use a delta far below 1 / examples, for example"
-                f" {0.1 / largest:.1g}"
-            )
-        facts = {
-            "protected": "an example of a client" + " or of the server" * (server is not None),
-            "clip": self.clip,
-            "noise_added_by": "clients, in each local step",
-            "released": f"all messages of every client, and {RELEASE_DESCRIPTION}",
-        }
-        # A subclass that changes the mechanism draws its noise from the key of its node.
-        if sim.clients.here is not None and type(self).applied is ExamplePrivacy.applied:
-            account = _create_site_accountant(self, sim, facts)
-        else:
-            account = self.account(
-                build_dp_sgd_accounting_inputs(sim), sim.strategy, sim.rounds, facts
-            )
-        private = PrivateGradients(float(self.clip), account.noise, has_float64(sim.start.device))
-        return replace(sim, objective=replace(sim.objective, private=private), account=account)
-
-    def check(self, sim: Simulation) -> None:
-        check_one_gradient_per_step(sim)
-        check_per_example_gradients(sim)
-        check_no_stopping_on_client_data(sim)
 
 
 def _create_site_accountant(

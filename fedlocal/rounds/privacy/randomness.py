@@ -1,13 +1,12 @@
 """The randomness of a private run: its secret key, and new draws after a restart.
 
-Every build of a run draws a key, so each job and each of Flower's nodes has its own. The state of
-a run holds the key with which it began: a checkpoint stores both atomically, and rank 0 sends both
-to the other ranks. Nothing else may store or send it.
+The noise, and the sampling that the account relies on, come from the key. Every build of a run
+draws a key, so each job and each of Flower's nodes has its own. The state of a run holds the key
+with which it began: a checkpoint stores both atomically, and rank 0 sends both to the other ranks.
+Nothing else may store or send it.
 
-Restart a private run with new random draws, and account for the rounds computed twice.
-
-The interrupted process may have computed rounds after its last checkpoint. Another version, or
-other nodes, may give other results, and with the same noise the difference of the results would be
+An interrupted process may have computed rounds after its last checkpoint. Another version, or other
+nodes, may give other results, and with the same noise the difference of the results would be
 noise-free. So each restart begins a new attempt with its own noise, cohorts and mini-batches, and
 the account composes the rounds of all attempts.
 """
@@ -16,7 +15,7 @@ import hashlib
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -43,10 +42,6 @@ from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, Pri
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_seed
 from fedlocal.vectors.rng import SecretKey, draw_secret_key
-
-if TYPE_CHECKING:
-    from fedlocal.rounds.simulation import Simulation
-
 
 # Keys in `RunState.extensions`; no class of an extension can have these names.
 _KEY = "privacy key"
@@ -234,14 +229,25 @@ def apply_privacy_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simu
     releases = _build_dp_release_counter(sim, restart_round=0, earlier_releases=0)
     for count, restart in enumerate(restarts, 1):
         history = tuple(restarts[:count])
-        attempt = _set_restart_seed(
-            sim, _derive_restart_seed(sim.seed, history), restart.after_round
-        )
+        strategy = sim.strategy
+        if isinstance(strategy.mixing, PrivateMean):
+            mixing = replace(strategy.mixing, restart=restart.after_round)
+            strategy = replace(strategy, mixing=mixing)
+        seed = _derive_restart_seed(sim.seed, history)
+        attempt = replace(sim, strategy=strategy, restart_seed=seed)
         releases = _build_dp_release_counter(
             attempt, restart.after_round, releases(restart.charged_until)
         )
         account = RestartedAccount(**settings, before=account, restarts=history, releases=releases)
-    rounds = _find_last_allowed_round(planned, account, restarts[-1].after_round, sim.rounds)
+
+    rounds = sim.rounds
+    completed = restarts[-1].after_round
+    if planned.budget is not None and rounds > completed:
+        # The planned rounds may exceed the budget by rounding.
+        budget = max(planned.budget, planned.of_rounds(rounds) or 0.0)
+        further = range(completed + 1, rounds + 1)
+        allowed = bisect_left(further, True, key=lambda n: (account.of_rounds(n) or 0.0) > budget)
+        rounds = completed + allowed
     return replace(attempt, account=account, rounds=rounds)
 
 
@@ -254,29 +260,14 @@ def _derive_restart_seed(seed: int, restarts: Sequence[Restart]) -> int:
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8]) >> 1
 
 
-def _set_restart_seed(sim: Simulation, seed: int, first_round: int) -> Simulation:
-    """Return the run with a new seed for its privacy noise, client sampling and mini-batches.
-
-    `first_round` is the index of the round at which the private run resumes.
-    """
-    strategy = sim.strategy
-    if isinstance(strategy.mixing, PrivateMean):
-        strategy = replace(strategy, mixing=replace(strategy.mixing, restart=first_round))
-    return replace(sim, strategy=strategy, restart_seed=seed)
-
-
 def _build_dp_release_counter(
     restarted_sim: Simulation, restart_round: int, earlier_releases: IntArray | int
 ) -> Callable[[int], IntArray]:
     """Return a function that counts a restarted private run's noisy outputs up to a given round.
 
     Such an output, or release, is a noisy sum of updates or a DP-SGD step. The count includes those
-    before the restart, and is per client, [K], or one number for all, [1].
-
-    Args:
-        restarted_sim: The run with the seed that it uses since the restart.
-        restart_round: Round after which the run restarted; 0 for its original start.
-        earlier_releases: Number of releases before the restart, per client or one number for all.
+    before the restart, and is per client, [K], or one number for all, [1]. `restarted_sim` has the
+    seed that the run uses since `restart_round`, which is 0 for its original start.
     """
     assert restarted_sim.account is not None
     cohorts = restarted_sim.account.cohorts
@@ -293,27 +284,6 @@ def _build_dp_release_counter(
     return lambda last: earlier_releases + np.array([last - restart_round])
 
 
-def _find_last_allowed_round(
-    original_account: Account, restarted_account: Account, completed_rounds: int, max_rounds: int
-) -> int:
-    """Return the last round of a restarted run that its privacy budget allows.
-
-    Args:
-        original_account: The account without restarts.
-        restarted_account: The account that includes the rounds which were computed twice.
-        completed_rounds: Number of finished rounds.
-        max_rounds: Upper bound of the result.
-    """
-    if original_account.budget is None or max_rounds <= completed_rounds:
-        return max_rounds
-    # The planned rounds may exceed it by rounding.
-    budget = max(original_account.budget, original_account.of_rounds(max_rounds) or 0.0)
-    further = range(completed_rounds + 1, max_rounds + 1)
-    return completed_rounds + bisect_left(
-        further, True, key=lambda n: (restarted_account.of_rounds(n) or 0.0) > budget
-    )
-
-
 def runs_on_flower_nodes(sim: Simulation) -> bool:
     """Return whether the clients run on remote Flower nodes instead of being simulated.
 
@@ -327,13 +297,9 @@ def find_restart_cause(
 ) -> str:
     """Return why a resumed private run may not repeat its interrupted round exactly; else "".
 
-    Such a run must be restarted with new noise (`restarts.py`).
-
-    Args:
-        sim: The run.
-        old_version: Version of fedlocal that began the run.
-        new_version: Version that resumes the run.
-        has_checkpoint: Whether the interrupted attempt has left a checkpoint, and so its key.
+    Such a run must be restarted with new noise; see `apply_privacy_restarts`. `old_version` is the
+    version of fedlocal that began the run. `has_checkpoint` says whether the interrupted attempt
+    has left a checkpoint, and so its key.
     """
     if old_version != new_version:
         return (

@@ -37,7 +37,7 @@ ExchangeForm = Literal["sums", "messages", "states"]
 
 
 class Exchange(NamedTuple):
-    """What the processes (ranks) of a distributed run send each other in a round, and when.
+    """The form and timing of the transfers between the ranks of a distributed run in a round.
 
     Attributes:
         form: With "sums", the ranks all-reduce the sums of their clients' decoded updates. With
@@ -59,7 +59,7 @@ def choose_rank_exchange(sim: RoundSetup, keeps_updates_on_device: bool = False)
     """
     if not has_synchronous_rounds(sim) or list_client_state_readers(sim):
         return Exchange("states", overlaps=False)
-    overlaps = sim.strategy.timing is Timing.OVERLAPPED and not find_overlap_obstacle(sim)
+    overlaps = sim.strategy.timing is Timing.OVERLAPPED and not _find_overlap_obstacle(sim)
     prefers_messages = not keeps_updates_on_device and _is_all_gather_cheaper(sim)
     sends_messages = list_individual_update_readers(sim) or prefers_messages
     return Exchange("messages" if sends_messages else "sums", overlaps)
@@ -85,7 +85,7 @@ def count_summed_update_bytes(sim: RoundSetup) -> int:
     return len(sim.start) * max(4, sim.start.element_size())
 
 
-def find_overlap_obstacle(sim: RoundSetup) -> str:
+def _find_overlap_obstacle(sim: RoundSetup) -> str:
     """Return why ranks cannot exchange client messages during the local steps; "" if they can.
 
     Overlapping communication with training needs messages that are final before the steps begin.
@@ -96,7 +96,7 @@ def find_overlap_obstacle(sim: RoundSetup) -> str:
     is_known = hook is not None and hook.sends_start_model(mixing)  # type: ignore[arg-type]
     if not is_known or strategy.sends_gradients:
         return f"mixing={type(mixing).__name__} has its messages only after the local steps"
-    if sim.strategy.mixing.reads_losses:
+    if mixing.reads_losses:
         return f"mixing={type(mixing).__name__} reads the clients' losses"
     if strategy.companion is not None:
         return "a personalized model may change the start of the local steps"
@@ -179,25 +179,19 @@ def _passes_bit_packing_test(sim: RoundSetup) -> bool:
     the test update, the test counts as passed, because real updates are verified anyway.
     """
     try:
-        message = _compress_test_update(sim)
+        # The update has both signs and many magnitudes.
+        uplink = sim.strategy.uplink
+        update = torch.arange(1, len(sim.start) + 1).sin().to(sim.start)
+        (noise,) = draw_uplink_randomness(sim, 0, np.array([0]))
+        one = update.new_ones(())
+        with sim.watch.trial(reports=False):
+            state = uplink.observe(uplink.init(sim.start), one, one)
+            message, _ = uplink.encode(update, state, noise)
+        message = expand(message, 1)
     except Exception:
         # A user's compressor may accept only real updates, whose messages are checked anyway.
         return True
     return try_pack_losslessly(sim, message, 1) is not None
-
-
-def _compress_test_update(sim: RoundSetup) -> Tree:
-    """Compress a fixed synthetic update with the run's uplink compressor, to test bit packing.
-
-    The update has both signs and many magnitudes. The result is a batch of one message, [1, ...].
-    """
-    uplink = sim.strategy.uplink
-    update = torch.arange(1, len(sim.start) + 1).sin().to(sim.start)
-    (noise,) = draw_uplink_randomness(sim, 0, np.array([0]))
-    one = update.new_ones(())
-    with sim.watch.trial(reports=False):
-        message, _ = uplink.encode(update, uplink.observe(uplink.init(sim.start), one, one), noise)
-    return expand(message, 1)
 
 
 def describe_simulated_savings(
@@ -209,14 +203,9 @@ def describe_simulated_savings(
     """Return a notice of the savings that a distributed run only simulates; "" if there are none.
 
     The reported bytes and simulated time may benefit from features, such as compression, that do
-    not speed up the real communication between the run's processes (ranks).
-
-    Args:
-        sim: The run.
-        exchange: What the ranks send each other, and when.
-        state_readers: Names of the features that force ranks to exchange all client states in every
-            round; the notice lists them too.
-        keeps_updates_on_device: See `Ranks`.
+    not speed up the real communication between the run's processes (ranks). The notice also lists
+    `state_readers`, the features that force ranks to exchange all client states in every round. For
+    `keeps_updates_on_device`, see `Ranks`.
     """
     parts = []
     if savings := [
@@ -269,6 +258,6 @@ def _list_simulated_time_savings(sim: Simulation, exchange: Exchange) -> Iterato
         yield "asynchrony (ranks follow the simulated order of arrivals)"
     is_overlapped = sim.strategy.timing is Timing.OVERLAPPED or sim.strategy.delay
     if is_overlapped and not exchange.overlaps:
-        yield f"overlap ({find_overlap_obstacle(sim) or 'updates travel with the states'})"
+        yield f"overlap ({_find_overlap_obstacle(sim) or 'updates travel with the states'})"
     if sim.find(DeadlineCutoff) or sim.find(QuorumCutoff):
         yield "not waiting for stragglers (a round waits for all ranks)"

@@ -1,9 +1,7 @@
-"""The clients of a run whose ranks each train and evaluate their own clients.
+"""The clients of a run whose ranks each train, evaluate and store their own clients.
 
-Tables that hold the states of one rank's clients, and the transfer of states between ranks.
-
-States travel in pieces of a few megabytes, or one by one where they are larger. All ranks must call
-the functions of this module together.
+States travel between ranks in pieces of a few megabytes, or one by one where they are larger. All
+ranks must call the functions that transfer states together.
 """
 
 import mmap
@@ -189,15 +187,8 @@ def replicate_states(
 ) -> ClientTable:
     """Exchange new client states after a round, so that every rank's full table is up to date.
 
-    Args:
-        table: This rank's table of all clients, with the new states of those that it has trained.
-        members: Ids of the clients that any rank has trained in the round.
-        ranks: The process group.
-        offload_folder: Folder to which states are offloaded; None keeps them in memory.
-        buffer_pool: Reusable memory for large states.
-
-    Returns:
-        The table with the states from the other ranks written to it.
+    `table` has the new states of those `members` that this rank has trained, and the result also
+    has those of the other ranks. See `_store_state_chunks` for the storage arguments.
     """
     shares = [members[share] for share in ranks.partition_clients(members)]
     pieces = _exchange_states(table, shares, ranks, target_rank=None)
@@ -261,9 +252,7 @@ def _exchange_states(
     for source, ids in enumerate(ids_by_rank):
         if source == target_rank:
             continue
-        for piece in _transfer_states(
-            table, ids, ranks, source_rank=source, target_rank=target_rank
-        ):
+        for piece in _transfer_states(table, ids, ranks, source, target_rank):
             if source != ranks.rank:
                 yield piece
 
@@ -339,28 +328,20 @@ class ReceivedStateStore:
     def store(self, pieces: Iterable[tuple[IntArray, Tree]]) -> list[tuple[IntArray, Tree]]:
         """Write (client ids, contiguous CPU states) pairs to a file; return them memory-mapped."""
         with TemporaryFile(dir=self._folder, prefix="fedlocal-") as file:
-            written = [
-                (
-                    ids,
-                    tree_map(lambda _: None, states),
-                    [_append_tensor(file, t) for t in leaves(states)],
-                )
-                for ids, states in pieces
-            ]
+            written = []
+            for ids, states in pieces:
+                places = [_append_tensor(file, tensor) for tensor in leaves(states)]
+                written.append((ids, tree_map(lambda _: None, states), places))
             # An empty file cannot be mapped.
             file.write(b"\0")
             file.flush()
             mapping = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
         self._mappings.append(mapping)
-        return [
-            (
-                ids,
-                unflatten_like(
-                    structure, [_view_mapped_tensor(mapping, place) for place in places]
-                ),
-            )
-            for ids, structure, places in written
-        ]
+        stored = []
+        for ids, structure, places in written:
+            views = [_view_mapped_tensor(mapping, place) for place in places]
+            stored.append((ids, unflatten_like(structure, views)))
+        return stored
 
     def evict(self) -> None:
         """Remove the pages that were read from the process; a later read loads them again."""

@@ -1,9 +1,8 @@
 """A rank's part of a round: train its share of the cohort, and exchange the uploads.
 
-Give every rank the uploads of a whole cohort, as sums or as a stack.
-
-A message is sent separately from the rest of its upload, so that it can travel during the local
-steps. All ranks must call `send_messages` and `start_receiving` together.
+Every rank gets the uploads of the whole cohort, as sums or as a stack. A message is sent separately
+from the rest of its upload, so that it can travel during the local steps. All ranks must call
+`send_messages` and `start_receiving` together.
 """
 
 import struct
@@ -109,12 +108,10 @@ def train_and_exchange_uploads(
         sim, plan, lazy_noise=True, member_indices=places, consumed_batches=positions
     )
 
-    uploads = create_upload_exchanger(
-        sim, population, state, plan, indices_by_rank=shares, chosen_model_indices=cohort.choice
-    )
+    uploads = create_upload_exchanger(sim, population, state, plan, shares, cohort.choice)
     early_messages = None
     if sim.once(choose_population_exchange).overlaps:
-        early_messages = encode_before_training(
+        early_messages = _encode_before_training(
             cohort, old_states, work, uploads.put_messages, offload_folder=population.spill
         )
         uploads.send_messages()
@@ -147,21 +144,12 @@ def create_upload_exchanger(
 ) -> UploadExchanger:
     """Create the object that collects a round's client uploads and exchanges them between ranks.
 
-    It either all-gathers the encoded updates, or all-reduces their sums.
-
-    Args:
-        sim: The run.
-        population: The clients, divided between the ranks.
-        state: State of the run before the round.
-        plan: Plan of the round.
-        indices_by_rank: For each rank, the indices in `plan.members` of the clients that it trains.
-        chosen_model_indices: Index of the global model that each of this rank's clients has chosen;
-            () unless clients choose among several models.
+    It either all-gathers the encoded updates, or all-reduces their sums. `indices_by_rank` holds
+    each rank's indices in `plan.members`. `chosen_model_indices` holds the global model that each
+    of this rank's clients has chosen; () unless clients choose.
     """
     if sim.once(list_individual_update_readers):
-        return AllGatherExchanger(
-            sim, plan, sums=None, population=population, shares=indices_by_rank
-        )
+        return AllGatherExchanger(sim, plan, None, population, indices_by_rank)
     ranks = population.ranks
     exchange = sim.once(choose_population_exchange)
     sums = UploadSums(
@@ -174,9 +162,7 @@ def create_upload_exchanger(
         separates_messages=exchange.overlaps or exchange.form == "messages",
     )
     if exchange.form == "messages":
-        return AllGatherExchanger(
-            sim, plan, sums=sums, population=population, shares=indices_by_rank
-        )
+        return AllGatherExchanger(sim, plan, sums, population, indices_by_rank)
     return AllReduceExchanger(sums, population, indices_by_rank)
 
 
@@ -252,7 +238,11 @@ class AllGatherExchanger(UploadExchanger):
         self._population = population
         self._shares = shares
         self._uploads = sums or StackBuilder(len(population.ranks.select_rows(shares)))
-        self._outbox = create_outbox(sim, population.ranks, shares, plan.steps)
+        ranks = population.ranks
+        if not ranks.keeps_updates_on_device and sim.once(measure_rank_message_size).is_packed:
+            self._outbox = PackedOutbox(sim, ranks, shares, plan.steps)
+        else:
+            self._outbox = TensorOutbox(ranks, shares)
         self._receive_messages: MessageReceiver | None = None
 
     def put_messages(self, rows: IntArray, messages: Tree, noise: Tensor) -> None:
@@ -300,18 +290,15 @@ class AllGatherExchanger(UploadExchanger):
             wait_for_reports()
             # All ranks need the same bits, and rounding may depend on the number of threads.
             with _limit_threads(population.threads):
-                self._add_messages(sums, receive_messages)
+                width = count_rows_per_block(len(self._sim.start))
+                for places, messages in receive_messages():
+                    for first in range(0, len(places), width):
+                        block = slice(first, first + width)
+                        noise = self._draw_noise(self._plan.members[places[block]])
+                        sums.add_messages(places[block], take(messages, block), noise)
             return sums.build_summed_upload()
 
         return receive
-
-    def _add_messages(self, sums: UploadSums, receive_messages: MessageReceiver) -> None:
-        width = count_rows_per_block(len(self._sim.start))
-        for places, messages in receive_messages():
-            for first in range(0, len(places), width):
-                block = slice(first, first + width)
-                noise = self._draw_noise(self._plan.members[places[block]])
-                sums.add_messages(places[block], take(messages, block), noise)
 
     def _draw_noise(self, clients: IntArray) -> Tensor:
         """Redraw the random numbers with which these clients have encoded their messages."""
@@ -446,26 +433,7 @@ class PackedOutbox:
             yield indices, tree_map(lambda tensor: tensor.to(self._sim.start.device), messages)
 
 
-def create_outbox(
-    sim: RoundSetup, ranks: Ranks, indices_by_rank: list[IntArray], steps: IntArray
-) -> TensorOutbox | PackedOutbox:
-    """Create the object that collects this rank's encoded updates and sends them to all ranks.
-
-    It serves one round, and bit-packs the updates if that shortens them without loss, unless the
-    ranks keep their updates on the device.
-
-    Args:
-        sim: The run.
-        ranks: The process group.
-        indices_by_rank: For each rank, the indices in the cohort of the clients that it trains.
-        steps: Number of local steps of each client in the cohort, [S].
-    """
-    if not ranks.keeps_updates_on_device and sim.once(measure_rank_message_size).is_packed:
-        return PackedOutbox(sim, ranks, indices_by_rank, steps)
-    return TensorOutbox(ranks, indices_by_rank)
-
-
-def encode_before_training(
+def _encode_before_training(
     cohort: BroadcastReceivers,
     states: ClientTable,
     work: CohortWork,
@@ -475,15 +443,9 @@ def encode_before_training(
     """Encode the clients' messages before their local steps, so they can be sent during training.
 
     This serves overlapped strategies, whose message depends only on the model that a client starts
-    from. The clients are encoded a block at a time.
-
-    Args:
-        cohort: The clients that this process trains, with the server's broadcast.
-        states: Table with the states of these clients.
-        work: Their local steps, learning rates and random numbers for compression.
-        put_messages: Called for each block with its indices in `cohort`, its encoded messages and
-            the compressor's random numbers.
-        offload_folder: Folder to which the returned table is offloaded; None keeps it in memory.
+    from. The clients are encoded a block at a time. `put_messages` is called for each block with
+    its indices in `cohort`, its messages and the compressor's random numbers. The result is
+    offloaded if there is an `offload_folder`.
 
     Returns:
         A table with each client's `EarlyMessage`, by its index in `cohort`. None for a large cohort
@@ -495,11 +457,11 @@ def encode_before_training(
     is_uncompressed = isinstance(sample, Dense) and sim.strategy.uplink.lossless
     stores_messages = not (is_uncompressed and is_too_large_to_stack(count, len(sim.start)))
     encode = map_rows(partial(encode_start_model, sim.strategy))
-    inputs = (
-        add_client_axis_to_broadcast(cohort.build_start_broadcast(lazy=True)),
-        _sum_shared_steps_and_lrs(work, sim.start),
-        work.noise,
-    )
+    starts = add_client_axis_to_broadcast(cohort.build_start_broadcast(lazy=True))
+    # Only the steps of the shared parameters count.
+    steps = work.steps - work.personal_steps
+    lr_sums = work.rates[:, work.personal_steps :].cumsum(1)[np.arange(count), steps - 1]
+    inputs = starts, (sim.start.new_tensor(steps), sim.start.new_tensor(lr_sums)), work.noise
     order = argsort_by_most_steps(work.steps)
     block_size = sim.once(_choose_encoding_block_size)
     table = None
@@ -513,18 +475,6 @@ def encode_before_training(
             table = table or ClientTable.of(take(early, 0), count)
             table = table.put(rows, tree_map(Tensor.contiguous, early), offload_folder)
     return table
-
-
-def _sum_shared_steps_and_lrs(work: CohortWork, like: Tensor) -> tuple[Tensor, Tensor]:
-    """Count each client's local steps that train the shared (not the personal) parameters.
-
-    Returns:
-        The number of these steps, [S], and the sum of their learning rates, [S], both with the
-        dtype and device of `like`.
-    """
-    steps = work.steps - work.personal_steps
-    sums = work.rates[:, work.personal_steps :].cumsum(1)
-    return like.new_tensor(steps), like.new_tensor(sums[np.arange(len(steps)), steps - 1])
 
 
 def _choose_encoding_block_size(sim: Simulation) -> int:

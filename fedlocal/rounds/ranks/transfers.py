@@ -1,11 +1,11 @@
-"""Start transfers on `torch.distributed` in the background, count their bytes, and wait for them.
+"""The transport between ranks: background transfers on `torch.distributed`, and its interface.
 
 Transfers that start before the first wait travel together, so a link's latency counts only once.
-
-Let gloo listen where the other hosts can reach it.
+Their bytes are counted in `SENT_BYTES`.
 
 gloo listens at the address of the host's name. That is loopback on Debian and Ubuntu, and often
-missing in a container, whereas NCCL finds an interface by itself.
+missing in a container, whereas NCCL finds an interface by itself. `use_reachable_interface`
+therefore chooses an interface that the other hosts reach.
 """
 
 import os
