@@ -43,7 +43,6 @@ DEFINED_BY_SGD = {
     "strategies.qg_dsgdm": "its quasi-global momentum is the clients' optimizer",
     "strategies.sign_sgd": "its clients vote with the signs of their gradients",
 }
-_LINEAR_STEPS_REASON = "it computes with the clients' updates as known multiples of their gradients"
 
 
 def sgd(momentum: float | None = None, nesterov: bool | None = None) -> OptimizerFactory:
@@ -108,7 +107,14 @@ def apply_client_optimizer(
     if is_pooled or target == "strategies.local_only":
         if choice is not None and is_sgd:
             return make_strategy(**choice.keywords)
-        inner = _build_baseline_optimizer(cfg, strategy.inner, choice)
+        original: Any = strategy.inner
+        _reject_sgd_momentum(cfg, original)
+        inner: Any = (choice or AdamW)(original.lr, "keep", weight_decay=original.weight_decay)
+        if choice is None:
+            inner = _build_adamw_replacement(cfg, inner)
+        if isinstance(inner, AdamW):
+            # A configuration has lists, and a component must be hashable.
+            inner = replace(inner, betas=_parse_betas(inner.betas))
         # Centralized training applies any optimizer but SGD on the server, to the mean gradient.
         mixing = PooledGradientStep(replace(inner, lr=1.0)) if is_pooled else strategy.mixing
         return replace(strategy, inner=inner, mixing=mixing)
@@ -123,18 +129,6 @@ def apply_client_optimizer(
             f"{target} has its own SGD; set strategy.{_name_key(key, cfg.strategy)} for it"
         )
     return strategy
-
-
-def _build_baseline_optimizer(cfg: DictConfig, sgd: Any, choice: OptimizerFactory | None) -> Any:
-    """Return the optimizer that replaces a baseline's SGD."""
-    _reject_sgd_momentum(cfg, sgd)
-    optimizer: Any = (choice or AdamW)(sgd.lr, "keep", weight_decay=sgd.weight_decay)
-    if choice is None:
-        optimizer = _build_adamw_replacement(cfg, optimizer)
-    if isinstance(optimizer, AdamW):
-        # A configuration has lists, and a component must be hashable.
-        optimizer = replace(optimizer, betas=_parse_betas(optimizer.betas))
-    return optimizer
 
 
 def unwrap_optimizer(inner: InnerOptimiser) -> InnerOptimiser:
@@ -226,8 +220,10 @@ def _replace_sgd_with_adam(
     Raises:
         ValueError: The strategy needs SGD, or has a setting that only SGD can apply.
     """
-    linear = any(Guarantee.LINEAR_STEPS in part.requires for _, part in strategy.components())
-    if reason := _LINEAR_STEPS_REASON if linear else DEFINED_BY_SGD.get(cfg.strategy._target_):
+    reason = DEFINED_BY_SGD.get(cfg.strategy._target_)
+    if any(Guarantee.LINEAR_STEPS in part.requires for _, part in strategy.components()):
+        reason = "it computes with the clients' updates as known multiples of their gradients"
+    if reason:
         _refuse(cfg, f"it needs SGD, because {reason}", "for example strategy=fedavg")
     original: Any = unwrap_optimizer(strategy.inner)
     _reject_sgd_momentum(cfg, original)

@@ -20,7 +20,6 @@ from fedlocal.builders.run_length import (
     build_lr_schedule,
     fit_run_length,
     spread_decay_over_steps,
-    warn_of_long_warmup,
     warn_of_step_count_mismatch,
 )
 from fedlocal.data.dataset import NO_TOKEN, Dataset
@@ -40,11 +39,12 @@ from fedlocal.settings.targets import (
     locate_target,
 )
 from fedlocal.settings.type_checks import SGD_KEYS, SHARED_METHOD_KEYS, is_method_class
-from fedlocal.slots import Companion, Component, Correction, Period, Rate
+from fedlocal.slots import Companion, Component, Period, Rate
 from fedlocal.slots.compress import Identity, has_error_feedback
 from fedlocal.slots.correction import Chain, WeightDecay, decay_of
 from fedlocal.slots.inner import SGD, Adam, ConstantRate, Momentum, sgd
 from fedlocal.slots.inner.base import Buffered
+from fedlocal.slots.inner.lr_schedules import WarmupRate
 from fedlocal.slots.mixing.regions import InRegions
 from fedlocal.slots.period import ConstantPeriod, Epochs, period_of
 from fedlocal.slots.period.adaptive import iter_nested_periods
@@ -85,19 +85,31 @@ def build_configured_strategy(cfg: DictConfig) -> Strategy:
         if OmegaConf.select(cfg, BY_STEPS_KEY):
             schedules["lr"] = spread_decay_over_steps(schedules["lr"], period)
         strategy = (make_strategy := bind_strategy(schedules))()
-    warn_of_long_warmup(cfg, schedules.get("lr"), period.steps_in(strategy.rounds or cfg.rounds))
+    rate = schedules.get("lr")
+    total_steps = period.steps_in(strategy.rounds or cfg.rounds)
+    if isinstance(rate, WarmupRate) and total_steps is not None and total_steps < rate.steps:
+        key = "rate.warmup_steps" if cfg.rate.get("warmup_steps") else "rate.steps"
+        log.warning(
+            "the learning rate warm-up of %s=%s is longer than the run, which has %s local steps;"
+            " lower %s", key, rate.steps, total_steps, key,
+        )  # fmt: skip
     parts = _build_compressors(cfg, strategy)
     strategy = apply_client_optimizer(cfg, strategy, make_strategy)
-    if (chosen := _chain_correction(cfg, strategy.correction)) is not None:
-        parts["correction"] = chosen
+    if (chosen := instantiate_optional(cfg, "correction")) is not None:
+        original = strategy.correction
+        if original.reads_all_data or original.needs_gradient_exchange:
+            # Gradients over all data are those of the loss, so the part that reads them is first.
+            parts["correction"] = Chain(original, chosen)
+        else:
+            # Weight decay is part of the loss.
+            own = Chain(original).parts
+            decay = [part for part in own[:1] if isinstance(part, WeightDecay)]
+            parts["correction"] = Chain(*decay, chosen, *own[len(decay) :])
     strategy = replace(strategy, **parts)
     for slot in ("uplink", "downlink"):
         link = getattr(strategy, slot)
-        if (
-            cfg[slot].get("error_feedback") is False
-            and has_error_feedback(link)
-            and not link.lossless
-        ):
+        is_turned_off = cfg[slot].get("error_feedback") is False
+        if is_turned_off and has_error_feedback(link) and not link.lossless:
             log.warning(
                 "%s.error_feedback=false does nothing: error feedback is part of %s;"
                 " strategy=local_sgd uses %s= as configured", slot, cfg.strategy._target_, slot,
@@ -134,6 +146,47 @@ def _check_strategy(cfg: DictConfig, strategy: Any, period: Component | None) ->
         )
 
 
+def _build_schedules(cfg: DictConfig) -> dict[str, Component]:
+    """Build the configured schedules of local steps per round and of the learning rates.
+
+    Returns:
+        Keyword arguments for the strategy's function: those of `period`, `lr` and `outer_lr` (the
+        server's learning rate) for which the user chose a schedule.
+
+    Raises:
+        ValueError: The strategy does not take a chosen schedule, or its period is set twice.
+    """
+    target = locate_target("strategy", cfg.strategy._target_)
+    hints = get_type_hints(target, format=Format.FORWARDREF)
+    schedules: dict[str, Component] = {}
+    for group, setting, kind in (("period", "period", Period), ("rate", "lr", Rate)):
+        if cfg.get(group) is None:
+            continue
+        if kind not in get_args(hints.get(setting)):
+            raise ValueError(
+                f"the {group} of {cfg.strategy._target_} cannot be chosen: its {setting} is part"
+                f" of the method. Leave {group}= out, or use a strategy that does not fix it, for"
+                " example strategy=local_sgd"
+            )
+        if not OmegaConf.is_interpolation(cfg.strategy, setting) and setting == "period":
+            raise ValueError(
+                f"strategy.period={cfg.strategy.period} would do nothing, because period= takes"
+                " precedence; leave one of the two out"
+            )
+        if group == "rate":
+            schedules[setting] = build_lr_schedule(cfg)
+        else:
+            schedules[setting] = instantiate_group(group, cfg[group], _convert_="all")
+    if cfg.get("outer_rate") is not None:
+        if Rate not in get_args(hints.get("outer_lr")):
+            raise ValueError(
+                f"outer_rate= is a schedule of strategy.outer_lr, which {cfg.strategy._target_}"
+                " does not take; leave outer_rate= out, or use strategy=diloco"
+            )
+        schedules["outer_lr"] = instantiate_group("outer_rate", cfg.outer_rate, _convert_="all")
+    return schedules
+
+
 def _build_compressors(cfg: DictConfig, strategy: Strategy) -> dict[str, Any]:
     """Return the chosen compressors by slot; raise ValueError for one that would do nothing."""
     compressors = {}
@@ -152,17 +205,128 @@ def _build_compressors(cfg: DictConfig, strategy: Strategy) -> dict[str, Any]:
     return compressors
 
 
-def _chain_correction(cfg: DictConfig, original: Correction) -> Correction | None:
-    """Return a strategy's gradient correction chained with `cfg.correction`; None without that."""
-    if (chosen := instantiate_optional(cfg, "correction")) is None:
+def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
+    """Instantiate the user's `fedlocal.Method` subclass that `cfg.strategy._target_` names.
+
+    Returns:
+        The method, and the training settings that the run applies for it, such as the client
+        optimizer and upload compression. None if the `_target_` is not a `Method` class.
+
+    Raises:
+        ValueError: A setting is invalid.
+    """
+    if not is_method_class(locate_target("strategy", cfg.strategy._target_)):
         return None
-    # Gradients over all data are those of the loss, so the part that reads them comes first.
-    if original.reads_all_data or original.needs_gradient_exchange:
-        return Chain(original, chosen)
-    parts = Chain(original).parts
-    # Weight decay is part of the loss.
-    decay = [part for part in parts[:1] if isinstance(part, WeightDecay)]
-    return Chain(*decay, chosen, *parts[len(decay) :])
+    period = instantiate_optional(cfg, "period")
+    argument = {ConstantPeriod: "period", Epochs: "epochs"}.get(type(period))
+    length = {argument: getattr(period, argument)} if argument else {}
+    try:
+        method, settings = _construct_method(cfg.strategy, length)
+    except TypeError as error:
+        raise ValueError(
+            f"strategy={cfg.strategy._target_} cannot be instantiated: {error}; give an argument as"
+            " strategy.NAME=VALUE"
+        ) from error
+    _warn_of_overridden_defaults(method)
+    if period is None and getattr(method, "epochs", None) and cfg.H != _DEFAULTS["period"][1]:
+        warn(
+            f"H={cfg.H} does not set the length of a round: {type(method).__name__} has"
+            f" epochs={method.epochs}; add strategy.epochs=null to take H steps",
+            stacklevel=2,
+        )
+    refused = {group: cfg.get(group) is not None for group in _STRATEGY_ONLY_GROUPS} | {
+        "inner": cfg.get("inner") is not None and not is_sgd_or_adam_configured(cfg),
+        "downlink": instantiate_group("downlink", cfg.downlink) != Identity(),
+        "period": period is not None and not length,
+        "runtime.secure_aggregation": cfg.runtime.get("secure_aggregation"),
+    }
+    fit_run_length(cfg, period_of(method.period, method.epochs))
+    rate = build_lr_schedule(cfg)
+    return method, RunProtocol(
+        inner=_build_optimizer(cfg, {key: settings[key] for key in SGD_KEYS if key in settings}),
+        rate=None if type(rate) is ConstantRate and rate.lr == method.lr else rate,
+        period=period if type(period) is Epochs and period.max_epochs is not None else None,
+        weights=settings.get("weights", "examples"),
+        uplink=instantiate_group("uplink", cfg.uplink),
+        taken={
+            key: cfg.strategy[key] for key in {*SHARED_METHOD_KEYS} & {*cfg.strategy} - {*settings}
+        },
+        refused=tuple(key for key, is_given in refused.items() if is_given),
+    )
+
+
+def check_method_takes_lr_and_period(cfg: DictConfig) -> None:
+    """Raise ValueError if the configured `Method` subclass does not accept `lr` and `period`.
+
+    The command line always passes both: the learning rate, and the local steps per round (`H`).
+    """
+    is_given = cfg.get("strategy") is not None and "_target_" in cfg.strategy
+    if not is_given or not is_method_class(cls := locate_target("strategy", cfg.strategy._target_)):
+        return
+    parameters = read_signature(cls).parameters
+    takes_any = any(one.kind == Parameter.VAR_KEYWORD for one in parameters.values())
+    if not takes_any and not {"lr", "period"} <= parameters.keys():
+        raise ValueError(
+            f"{cls.__name__}.__init__ must take lr and period, which the command passes; add"
+            " **settings, and call super().__init__(**settings)"
+        )
+
+
+def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method, dict[str, Any]]:
+    """Return the user's `Method` for a `length` of rounds, and the settings that it has rejected.
+
+    The run applies these, such as `momentum`. Only a call shows which of them a constructor with
+    `**settings` accepts.
+    """
+    rejected = dict[str, Any]()
+    while True:
+        settings = omit_keys(group, rejected)
+        create = instantiate_group("strategy", settings, _convert_="all", _partial_=True)
+        try:
+            return create(**length), rejected
+        except TypeError as error:
+            match = re.search(r"unexpected keyword argument '(\w+)'", str(error))
+            if match is None or match[1] not in {*settings} & {*SHARED_METHOD_KEYS}:
+                raise
+            rejected[match[1]] = group[match[1]]
+
+
+def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
+    """Build the client optimizer of a user's `Method`: the one that `cfg.inner` chooses, or SGD.
+
+    `settings` holds any `momentum`, `nesterov` and `weight_decay` given under `strategy`, which
+    apply as they do for `fedavg`. The learning rate of the result is a placeholder of 1.
+
+    Raises:
+        ValueError: A setting is given in both places, or momentum is given for another optimizer.
+    """
+    choice = instantiate_optional(cfg, "inner") if is_sgd_or_adam_configured(cfg) else None
+    if choice is None or choice.func is sgd:
+        sgd_settings = choice.keywords if choice else {}
+        for key in (key for key in sgd_settings if settings.get(key)):
+            raise ValueError(f"inner.{key} would hide strategy.{key}; give only one of them")
+        return sgd(1.0, "reset", **settings | sgd_settings)
+    if isinstance(plain := sgd(1.0, "reset", **settings), Momentum):
+        raise ValueError(
+            f"strategy.momentum={plain.momentum} applies only to SGD; leave inner= out, or use"
+            " strategy.momentum=0 and inner.betas"
+        )
+    return choice(1.0, "reset", weight_decay=plain.decay_of_loss)
+
+
+def _warn_of_overridden_defaults(method: Method) -> None:
+    """Warn if the command's default of `lr` or `H` has replaced that of a method's constructor."""
+    cls = type(method)
+    for name, (key, command_default) in _DEFAULTS.items():
+        parameter = read_signature(cls).parameters.get(name)
+        class_default = getattr(parameter, "default", Parameter.empty)
+        is_chosen = class_default not in (Parameter.empty, getattr(Method, name), command_default)
+        if is_chosen and getattr(method, name, None) == command_default:
+            warn(
+                f"{cls.__name__} has the default {name}={class_default}, but the command passes"
+                f" {key}={command_default}; give {key}={class_default} to use the former",
+                stacklevel=2,
+            )
 
 
 def build_personalized_model_trainer(cfg: DictConfig, strategy: Strategy) -> Companion | None:
@@ -252,179 +416,9 @@ def build_loss(cfg: DictConfig, dataset: Dataset) -> Loss | None:
     return loss
 
 
-def _build_schedules(cfg: DictConfig) -> dict[str, Component]:
-    """Build the configured schedules of local steps per round and of the learning rates.
-
-    Returns:
-        Keyword arguments for the strategy's function: those of `period`, `lr` and `outer_lr` (the
-        server's learning rate) for which the user chose a schedule.
-
-    Raises:
-        ValueError: The strategy does not take a chosen schedule, or its period is set twice.
-    """
-    hints = get_type_hints(
-        locate_target("strategy", cfg.strategy._target_), format=Format.FORWARDREF
-    )
-    schedules: dict[str, Component] = {}
-    for group, setting, kind in (("period", "period", Period), ("rate", "lr", Rate)):
-        if cfg.get(group) is None:
-            continue
-        if kind not in get_args(hints.get(setting)):
-            raise ValueError(
-                f"the {group} of {cfg.strategy._target_} cannot be chosen: its {setting} is part"
-                f" of the method. Leave {group}= out, or use a strategy that does not fix it, for"
-                " example strategy=local_sgd"
-            )
-        if not OmegaConf.is_interpolation(cfg.strategy, setting) and setting == "period":
-            raise ValueError(
-                f"strategy.period={cfg.strategy.period} would do nothing, because period= takes"
-                " precedence; leave one of the two out"
-            )
-        if group == "rate":
-            schedules[setting] = build_lr_schedule(cfg)
-        else:
-            schedules[setting] = instantiate_group(group, cfg[group], _convert_="all")
-    if cfg.get("outer_rate") is not None:
-        if Rate not in get_args(hints.get("outer_lr")):
-            raise ValueError(
-                f"outer_rate= is a schedule of strategy.outer_lr, which {cfg.strategy._target_}"
-                " does not take; leave outer_rate= out, or use strategy=diloco"
-            )
-        schedules["outer_lr"] = instantiate_group("outer_rate", cfg.outer_rate, _convert_="all")
-    return schedules
-
-
 def nothing(**settings: object) -> None:
     """Ignore all keyword arguments and return None, which turns an optional component off.
 
     This is the Hydra `_target_` of options named `none`. It accepts any setting, so that a sweep
     can apply the same overrides to `none` as to the other options of the group.
     """
-
-
-def check_method_takes_lr_and_period(cfg: DictConfig) -> None:
-    """Raise ValueError if the configured `Method` subclass does not accept `lr` and `period`.
-
-    The command line always passes both: the learning rate, and the local steps per round (`H`).
-    """
-    is_given = cfg.get("strategy") is not None and "_target_" in cfg.strategy
-    if not is_given or not is_method_class(cls := locate_target("strategy", cfg.strategy._target_)):
-        return
-    parameters = read_signature(cls).parameters
-    takes_any = any(one.kind == Parameter.VAR_KEYWORD for one in parameters.values())
-    if not takes_any and not {"lr", "period"} <= parameters.keys():
-        raise ValueError(
-            f"{cls.__name__}.__init__ must take lr and period, which the command passes; add"
-            " **settings, and call super().__init__(**settings)"
-        )
-
-
-def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
-    """Instantiate the user's `fedlocal.Method` subclass that `cfg.strategy._target_` names.
-
-    Returns:
-        The method, and the training settings that the run applies for it, such as the client
-        optimizer and upload compression. None if the `_target_` is not a `Method` class.
-
-    Raises:
-        ValueError: A setting is invalid.
-    """
-    if not is_method_class(locate_target("strategy", cfg.strategy._target_)):
-        return None
-    period = instantiate_optional(cfg, "period")
-    argument = {ConstantPeriod: "period", Epochs: "epochs"}.get(type(period))
-    length = {argument: getattr(period, argument)} if argument else {}
-    try:
-        method, settings = _construct_method(cfg.strategy, length)
-    except TypeError as error:
-        raise ValueError(
-            f"strategy={cfg.strategy._target_} cannot be instantiated: {error}; give an argument as"
-            " strategy.NAME=VALUE"
-        ) from error
-    _warn_of_overridden_defaults(method)
-    if period is None and getattr(method, "epochs", None) and cfg.H != _DEFAULTS["period"][1]:
-        warn(
-            f"H={cfg.H} does not set the length of a round: {type(method).__name__} has"
-            f" epochs={method.epochs}; add strategy.epochs=null to take H steps",
-            stacklevel=2,
-        )
-    refused = {group: cfg.get(group) is not None for group in _STRATEGY_ONLY_GROUPS} | {
-        "inner": cfg.get("inner") is not None and not is_sgd_or_adam_configured(cfg),
-        "downlink": instantiate_group("downlink", cfg.downlink) != Identity(),
-        "period": period is not None and not length,
-        "runtime.secure_aggregation": cfg.runtime.get("secure_aggregation"),
-    }
-    fit_run_length(cfg, period_of(method.period, method.epochs))
-    rate = build_lr_schedule(cfg)
-    return method, RunProtocol(
-        inner=_build_optimizer(cfg, {key: settings[key] for key in SGD_KEYS if key in settings}),
-        rate=None if type(rate) is ConstantRate and rate.lr == method.lr else rate,
-        period=period if type(period) is Epochs and period.max_epochs is not None else None,
-        weights=settings.get("weights", "examples"),
-        uplink=instantiate_group("uplink", cfg.uplink),
-        taken={
-            key: cfg.strategy[key] for key in {*SHARED_METHOD_KEYS} & {*cfg.strategy} - {*settings}
-        },
-        refused=tuple(key for key, is_given in refused.items() if is_given),
-    )
-
-
-def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method, dict[str, Any]]:
-    """Return the user's `Method` for a `length` of rounds, and the settings that it has rejected.
-
-    The run applies these, such as `momentum`. Only a call shows which of them a constructor with
-    `**settings` accepts.
-    """
-    rejected = dict[str, Any]()
-    while True:
-        settings = omit_keys(group, rejected)
-        create = instantiate_group("strategy", settings, _convert_="all", _partial_=True)
-        try:
-            return create(**length), rejected
-        except TypeError as error:
-            match = re.search(r"unexpected keyword argument '(\w+)'", str(error))
-            if match is None or match[1] not in {*settings} & {*SHARED_METHOD_KEYS}:
-                raise
-            rejected[match[1]] = group[match[1]]
-
-
-def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
-    """Build the client optimizer of a user's `Method`: the one that `cfg.inner` chooses, or SGD.
-
-    `settings` holds any `momentum`, `nesterov` and `weight_decay` given under `strategy`, which
-    apply as they do for `fedavg`. The learning rate of the result is a placeholder of 1.
-
-    Raises:
-        ValueError: A setting is given in both places, or momentum is given for another optimizer.
-    """
-    choice = instantiate_optional(cfg, "inner") if is_sgd_or_adam_configured(cfg) else None
-    if choice is None or choice.func is sgd:
-        sgd_settings = choice.keywords if choice else {}
-        for key in (key for key in sgd_settings if settings.get(key)):
-            raise ValueError(f"inner.{key} would hide strategy.{key}; give only one of them")
-        return sgd(1.0, "reset", **settings | sgd_settings)
-    if isinstance(plain := sgd(1.0, "reset", **settings), Momentum):
-        raise ValueError(
-            f"strategy.momentum={plain.momentum} applies only to SGD; leave inner= out, or use"
-            " strategy.momentum=0 and inner.betas"
-        )
-    return choice(1.0, "reset", weight_decay=plain.decay_of_loss)
-
-
-def _warn_of_overridden_defaults(method: Method) -> None:
-    """Warn if a command-line default has overridden a default in the method's constructor.
-
-    This concerns the learning rate `lr` and the local steps per round, `H`.
-    """
-    cls = type(method)
-    for name, (key, command_default) in _DEFAULTS.items():
-        class_default = getattr(
-            read_signature(cls).parameters.get(name), "default", Parameter.empty
-        )
-        is_chosen = class_default not in (Parameter.empty, getattr(Method, name), command_default)
-        if is_chosen and getattr(method, name, None) == command_default:
-            warn(
-                f"{cls.__name__} has the default {name}={class_default}, but the command passes"
-                f" {key}={command_default}; give {key}={class_default} to use the former",
-                stacklevel=2,
-            )

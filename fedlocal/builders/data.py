@@ -1,6 +1,6 @@
 """Load and cache the dataset of a configuration, and hold out its test and validation sets."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import deepcopy
@@ -49,7 +49,6 @@ from fedlocal.utils.text import format_count
 
 log = get_logger(__name__)
 
-_IMAGE_FOLDER_TARGET = "fedlocal.data.imagefolder"
 
 VALIDATION_FRACTION_KEY = "validation_fraction"
 # Datasets by key, each with the warnings of loading it.
@@ -84,10 +83,8 @@ def build_dataset(
 ) -> Dataset:
     """Load the dataset of `cfg.dataset`, with its splits and size limits.
 
-    Args:
-        cfg: The configuration of the run.
-        preprocessing: When a run on tabular data is resumed, its saved preprocessing as JSON.
-        data_function: The user's own dataset loader, if the job has imported it already.
+    `preprocessing` is the JSON that a resumed run on a table has saved, and `data_function` is the
+    user's own loader, if the job has imported it already.
     """
     if data_function is None and has_custom_dataset_loader(cfg.dataset):
         data_function = DataFunction(cfg)
@@ -112,6 +109,133 @@ def _load_once(key: str, load: Callable[[], Dataset]) -> Dataset:
     dataset, messages = cache[key]
     record_warnings(messages)
     return dataset
+
+
+def _load_and_split_dataset(
+    cfg: DictConfig, preprocessing: str | None, data_function: DataFunction | None
+) -> Dataset:
+    """Do the work of `build_dataset` without a cache."""
+    # The copy keeps its parent: a dataset may refer to the rest of the configuration.
+    group = deepcopy(cfg.dataset)
+    options = _select_generic_dataset_options(cfg.dataset)
+    fraction = group[VALIDATION_FRACTION_KEY]
+    if preprocessing is not None:
+        with open_dict(group):
+            # JSON may write any character by its code, and "${" would begin an interpolation.
+            group.stored = preprocessing.replace("$", "\\u0024")
+    test_part = choose_test_fold_or_client(cfg)
+    limit = options.get("limit")
+    train_limit = options.get("train_limit")
+    load = partial(_call_loader, cfg, data_function)
+    dataset = load(group) if test_part is None else _load_with_held_out(test_part, group, load)
+    if not (isinstance(dataset.x_train, StreamedInputs) or are_all_clients_remote(dataset.here)):
+        # A user's loader may give these keys another meaning.
+        settings = options if data_function else cfg.dataset
+        if settings.get("stream"):
+            log.warning(
+                "dataset.stream has no effect on %s, whose examples are loaded; it applies to"
+                " folders of images, and to a function that returns torch Datasets",
+                dataset.name,
+            )
+        elif settings.get("workers"):
+            log.warning("dataset.workers has no effect without dataset.stream=true")
+    is_image_folder = str(cfg.dataset._target_) == "fedlocal.data.imagefolder"
+    if is_validation_only(cfg) and (dataset.x_val is None or isinstance(test_part, Site)):
+        fraction = fraction or DEFAULT_VALIDATION_FRACTION
+    if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
+        # `fit_table_preprocessing` computes the inputs once the training examples are known.
+        dataset = dataset.unprepared
+    if dataset.x_val is not None and fraction:
+        log.warning("dataset.validation_fraction=%s replaces the validation files", fraction)
+        dataset = replace(dataset, x_val=None, y_val=None)
+    elif dataset.x_val is not None and isinstance(test_part, Site):
+        if is_image_folder or isinstance(dataset, RawTableDataset):
+            log.warning(
+                "the validation files are not used, since they may have examples of"
+                " dataset.held_out=%s; dataset.validation_fraction=0.1 validates on the other"
+                " clients",
+                test_part.client,
+            )
+            dataset = replace(dataset, x_val=None, y_val=None)
+    if fraction or isinstance(test_part, Fold):
+        key = "dataset.validation_fraction" if fraction else "dataset.folds"
+        _check_text_window_overlap(cfg, dataset, key)
+        if dataset.origin.is_random:
+            warn_of_random_eval_transforms(key)
+    is_public = _has_data_independent_preprocessing(dataset)
+    limit_size = partial(
+        subsample_dataset, ignores_labels=is_public, by_client=not dataset.has_optional_ids
+    )
+    if limit is not None:
+        # An image folder has the same training and test rows with and without its val folder.
+        dataset = limit_size(dataset, limit, counts_validation=not is_image_folder)
+    if fraction != 0:
+        dataset = split_off_validation_set(dataset, fraction, is_public)
+    if train_limit is not None:
+        dataset = limit_size(dataset, train_limit, train_only=True)
+    return dataset
+
+
+def _call_loader(cfg: DictConfig, data_function: DataFunction | None, group: DictConfig) -> Dataset:
+    """Call the loader with `group`, a modified copy of `cfg.dataset`, and convert its result."""
+    generic = _select_generic_dataset_options(group)
+
+    def needs_ids() -> bool:
+        with temporary_default_client_count(cfg):
+            return isinstance(choose_test_fold_or_client(cfg), Site) or is_split_by_client_id(cfg)
+
+    def bind() -> tuple[Callable[[], Any], Callable[..., Dataset]]:
+        options = {key: generic[key] for key in ("stream", "workers") if key in generic}
+        options |= build_dataset_conversion_flags(cfg) if data_function else {}
+        arguments = omit_keys(group, [VALIDATION_FRACTION_KEY, *generic])
+        call = partial(instantiate_group, "dataset", arguments)
+        return call, partial(as_dataset, name=group._target_, needs_ids=needs_ids, **options)
+
+    if data_function is not None:
+        return data_function.load(bind)
+    call, to_dataset = bind()
+    return to_dataset(call())
+
+
+def _load_with_held_out(
+    fold_or_client: Fold | Site, dataset_config: DictConfig, load: Callable[[DictConfig], Dataset]
+) -> Dataset:
+    """Load the dataset with a cross-validation fold or one client's examples as its test set.
+
+    Args:
+        fold_or_client: The fold or client to hold out.
+        dataset_config: The dataset settings; their test split options are changed in place.
+        load: Loads a dataset from such settings. It may be called a second time, to fit the
+            preprocessing without the test examples.
+    """
+    if TEST_FRACTION_KEY in dataset_config:
+        dataset_config[TEST_FRACTION_KEY] = 0.0
+    full_dataset = load(dataset_config)
+    if full_dataset.here is not None:
+        raise ValueError("folds and held_out cannot be taken from examples on other machines")
+    if isinstance(full_dataset.unprepared, RawTableDataset):
+        full_dataset = replace(full_dataset.unprepared, tests=None)
+    is_fold = isinstance(fold_or_client, Fold)
+    ignores_ids = is_fold and full_dataset.has_optional_ids
+    source = (
+        replace(full_dataset, client_ids=None, client_names=None) if ignores_ids else full_dataset
+    )
+    test_rows = fold_or_client.select_test_rows(
+        source, _has_data_independent_preprocessing(full_dataset)
+    )
+    is_builtin = str(dataset_config._target_).startswith("fedlocal.")
+    if is_builtin and can_take_parameter("dataset", dataset_config, TEST_ROWS_KEY):
+        with open_dict(dataset_config):
+            dataset_config[TEST_ROWS_KEY] = test_rows.tolist()
+        dataset = load(dataset_config)
+        return dataset if is_fold else replace(dataset, test_client_ids=None)
+    if full_dataset.learnt and not isinstance(full_dataset, RawTableDataset):
+        refuse_deviation(
+            "seen_examples",
+            f"{', '.join(full_dataset.learnt)} are computed from all examples, including the test"
+            " examples; state them, as dataset.normalize and dataset.preparation do",
+        )
+    return split_off_test_set(full_dataset, test_rows, is_fold)
 
 
 def load_data_and_fill_settings(
@@ -140,75 +264,6 @@ def _format_dataset_settings(cfg: DictConfig) -> str | None:
     return repr(settings)
 
 
-def _load_and_split_dataset(
-    cfg: DictConfig, preprocessing: str | None, data_function: DataFunction | None
-) -> Dataset:
-    """Do the work of `build_dataset` without a cache."""
-    # The copy keeps its parent: a dataset may refer to the rest of the configuration.
-    group = deepcopy(cfg.dataset)
-    options = select_generic_dataset_options(cfg.dataset)
-    fraction = group[VALIDATION_FRACTION_KEY]
-    if preprocessing is not None:
-        with open_dict(group):
-            # JSON may write any character by its code, and "${" would begin an interpolation.
-            group.stored = preprocessing.replace("$", "\\u0024")
-    test_part = choose_test_fold_or_client(cfg)
-    limit = options.get("limit")
-    train_limit = options.get("train_limit")
-    load = partial(_call_loader, cfg, data_function)
-    dataset = (
-        load_with_held_out_test_set(test_part, group, load)
-        if test_part is not None
-        else load(group)
-    )
-    if not (isinstance(dataset.x_train, StreamedInputs) or are_all_clients_remote(dataset.here)):
-        # A user's loader may give these keys another meaning.
-        _warn_of_unused_streaming(options if data_function else cfg.dataset, dataset)
-    is_image_folder = str(cfg.dataset._target_) == _IMAGE_FOLDER_TARGET
-    if is_validation_only(cfg) and (dataset.x_val is None or isinstance(test_part, Site)):
-        fraction = fraction or DEFAULT_VALIDATION_FRACTION
-    if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
-        # `fit_table_preprocessing` computes the inputs once the training examples are known.
-        dataset = dataset.unprepared
-    dataset = _drop_unwanted_validation_files(dataset, fraction, test_part, is_image_folder)
-    if fraction or isinstance(test_part, Fold):
-        key = "dataset.validation_fraction" if fraction else "dataset.folds"
-        check_text_window_overlap(cfg, dataset, key)
-        if dataset.origin.is_random:
-            warn_of_random_eval_transforms(key)
-    is_public = has_data_independent_preprocessing(dataset)
-    limit_size = partial(
-        subsample_dataset, ignores_labels=is_public, by_client=not dataset.has_optional_ids
-    )
-    if limit is not None:
-        # An image folder has the same training and test rows with and without its val folder.
-        dataset = limit_size(dataset, limit, counts_validation=not is_image_folder)
-    if fraction != 0:
-        dataset = split_off_validation_set(dataset, fraction, is_public)
-    if train_limit is not None:
-        dataset = limit_size(dataset, train_limit, train_only=True)
-    return dataset
-
-
-def _drop_unwanted_validation_files(
-    dataset: Dataset, fraction: float, test_part: Fold | Site | None, is_image_folder: bool
-) -> Dataset:
-    """Drop the validation set that came with the data, if the settings exclude it."""
-    if dataset.x_val is None:
-        return dataset
-    if fraction:
-        log.warning("dataset.validation_fraction=%s replaces the validation files", fraction)
-    elif isinstance(test_part, Site) and (is_image_folder or isinstance(dataset, RawTableDataset)):
-        log.warning(
-            "the validation files are not used, since they may have examples of"
-            " dataset.held_out=%s; dataset.validation_fraction=0.1 validates on the other clients",
-            test_part.client,
-        )
-    else:
-        return dataset
-    return replace(dataset, x_val=None, y_val=None)
-
-
 def build_dataset_conversion_flags(cfg: DictConfig) -> dict[str, bool]:
     """Return the flags with which `as_dataset` converts the result of a user's dataset loader.
 
@@ -224,39 +279,6 @@ def build_dataset_conversion_flags(cfg: DictConfig) -> dict[str, bool]:
     }
 
 
-def _call_loader(cfg: DictConfig, data_function: DataFunction | None, group: DictConfig) -> Dataset:
-    """Call the loader with `group`, a modified copy of `cfg.dataset`, and convert its result."""
-    generic = select_generic_dataset_options(group)
-
-    def needs_ids() -> bool:
-        with temporary_default_client_count(cfg):
-            return isinstance(choose_test_fold_or_client(cfg), Site) or is_split_by_client_id(cfg)
-
-    def bind() -> tuple[Callable[[], Any], Callable[..., Dataset]]:
-        options = {key: generic[key] for key in ("stream", "workers") if key in generic}
-        options |= build_dataset_conversion_flags(cfg) if data_function else {}
-        arguments = omit_keys(group, [VALIDATION_FRACTION_KEY, *generic])
-        call = partial(instantiate_group, "dataset", arguments)
-        return call, partial(as_dataset, name=group._target_, needs_ids=needs_ids, **options)
-
-    if data_function is not None:
-        return data_function.load(bind)
-    call, to_dataset = bind()
-    return to_dataset(call())
-
-
-def _warn_of_unused_streaming(settings: Mapping[Any, Any], dataset: Dataset) -> None:
-    """Warn of `dataset.stream` or `dataset.workers` for data that are held in memory."""
-    if settings.get("stream"):
-        log.warning(
-            "dataset.stream has no effect on %s, whose examples are loaded; it applies to folders"
-            " of images, and to a function that returns torch Datasets",
-            dataset.name,
-        )
-    elif settings.get("workers"):
-        log.warning("dataset.workers has no effect without dataset.stream=true")
-
-
 def fit_table_preprocessing(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset:
     """Return the dataset with its preprocessing fitted on the clients' training examples.
 
@@ -267,7 +289,7 @@ def fit_table_preprocessing(cfg: DictConfig, dataset: Dataset, partition: Partit
         cfg.evaluate.clients and build_client_test_sets(cfg, dataset, partition) is None
     )
     if holds_out_tests:
-        check_text_window_overlap(cfg, dataset, "evaluate.clients")
+        _check_text_window_overlap(cfg, dataset, "evaluate.clients")
     raw_table = (dataset.unprepared or dataset) if holds_out_tests else dataset
     if not isinstance(raw_table, RawTableDataset):
         return dataset
@@ -304,7 +326,7 @@ def choose_test_fold_or_client(cfg: DictConfig) -> Fold | Site | None:
     Raises:
         ValueError: The settings ask for both, or the fold is invalid.
     """
-    options = select_generic_dataset_options(cfg.dataset)
+    options = _select_generic_dataset_options(cfg.dataset)
     folds = options.get("folds")
     fold = options.get("fold")
     client = options.get("held_out")
@@ -314,48 +336,6 @@ def choose_test_fold_or_client(cfg: DictConfig) -> Fold | Site | None:
         raise ValueError("dataset.folds and dataset.held_out both choose the test set; give one")
     seed = cfg.dataset.get("seed")
     return Fold(folds, fold, seed if isinstance(seed, int) else 0)  # type: ignore[arg-type]
-
-
-def load_with_held_out_test_set(
-    fold_or_client: Fold | Site, dataset_config: DictConfig, load: Callable[[DictConfig], Dataset]
-) -> Dataset:
-    """Load the dataset with a cross-validation fold or one client's examples as its test set.
-
-    Args:
-        fold_or_client: The fold or client to hold out.
-        dataset_config: The dataset settings; their test split options are changed in place.
-        load: Loads a dataset from such settings. It may be called a second time, to fit the
-            preprocessing without the test examples.
-    """
-    if TEST_FRACTION_KEY in dataset_config:
-        dataset_config[TEST_FRACTION_KEY] = 0.0
-    full_dataset = load(dataset_config)
-    if full_dataset.here is not None:
-        raise ValueError("folds and held_out cannot be taken from examples on other machines")
-    if isinstance(full_dataset.unprepared, RawTableDataset):
-        full_dataset = replace(full_dataset.unprepared, tests=None)
-    is_fold = isinstance(fold_or_client, Fold)
-    ignores_ids = is_fold and full_dataset.has_optional_ids
-    source = (
-        replace(full_dataset, client_ids=None, client_names=None) if ignores_ids else full_dataset
-    )
-    test_rows = fold_or_client.select_test_rows(
-        source, has_data_independent_preprocessing(full_dataset)
-    )
-    if str(dataset_config._target_).startswith("fedlocal.") and can_take_parameter(
-        "dataset", dataset_config, TEST_ROWS_KEY
-    ):
-        with open_dict(dataset_config):
-            dataset_config[TEST_ROWS_KEY] = test_rows.tolist()
-        dataset = load(dataset_config)
-        return dataset if is_fold else replace(dataset, test_client_ids=None)
-    if full_dataset.learnt and not isinstance(full_dataset, RawTableDataset):
-        refuse_deviation(
-            "seen_examples",
-            f"{', '.join(full_dataset.learnt)} are computed from all examples, including the test"
-            " examples; state them, as dataset.normalize and dataset.preparation do",
-        )
-    return split_off_test_set(full_dataset, test_rows, is_fold)
 
 
 def split_public_inputs(
@@ -371,7 +351,7 @@ def split_public_inputs(
     Raises:
         ValueError: The validation set has too few examples.
     """
-    count = select_generic_dataset_options(cfg.dataset).get(PUBLIC_KEY)
+    count = _select_generic_dataset_options(cfg.dataset).get(PUBLIC_KEY)
     validation = to_optional_pair(dataset.x_val, dataset.y_val)
     if not count:
         return None, validation
@@ -400,7 +380,7 @@ def to_optional_pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor
     return None if x is None or y is None else (x, y)
 
 
-def check_text_window_overlap(cfg: DictConfig, dataset: Dataset, config_key: str) -> None:
+def _check_text_window_overlap(cfg: DictConfig, dataset: Dataset, config_key: str) -> None:
     """Refuse to hold out random windows of a text if the training windows nearly repeat them.
 
     From a stride of 10, the scores hardly change, and the run only warns. `config_key` is the
@@ -418,7 +398,7 @@ def check_text_window_overlap(cfg: DictConfig, dataset: Dataset, config_key: str
             log.warning("%s", problem)
 
 
-def select_generic_dataset_options(dataset_config: DictConfig) -> dict[str, Any]:
+def _select_generic_dataset_options(dataset_config: DictConfig) -> dict[str, Any]:
     """Return the dataset settings, such as `limit`, that fedlocal applies on the loader's behalf.
 
     A setting of `dataset_config` is left out if the loader accepts it as an argument.
@@ -426,7 +406,7 @@ def select_generic_dataset_options(dataset_config: DictConfig) -> dict[str, Any]
     return select_shared_settings("dataset", dataset_config, (*SHARED_DATASET_KEYS, "seed"))
 
 
-def has_data_independent_preprocessing(dataset: Dataset) -> bool:
+def _has_data_independent_preprocessing(dataset: Dataset) -> bool:
     """Return whether the dataset is a raw table whose preprocessing is independent of its rows.
 
     Its scaling and encoding are then given in advance, and reveal nothing about private examples.

@@ -281,18 +281,15 @@ class StoredWeights:
                 f" has {shared.size}; give the model of that run, with requires_grad=False for the"
                 " parameters that simulate got as frozen= or personal="
             )
-        named = shared.named(self._flat_weights) | self._name_buffers(trained)
+        named = shared.named(self._flat_weights)
+        if (vector := get_flat_buffers(self.content)) is not None:
+            sizes = {name: buffer.numel() for name, buffer in trained.named_buffers()}
+            names = find_buffer_names(len(vector), sizes, list_running_statistic_names(trained))
+            if names is None:
+                log.warning("%s does not tell which buffers it holds, so none is read", self.folder)
+            else:
+                named = named | BufferSpec.from_names(names, trained).named(vector)
         return select_state_dict_entries(model, named)
-
-    def _name_buffers(self, model: nn.Module) -> dict[str, Tensor]:
-        if (vector := get_flat_buffers(self.content)) is None:
-            return {}
-        sizes = {name: buffer.numel() for name, buffer in model.named_buffers()}
-        names = find_buffer_names(len(vector), sizes, list_running_statistic_names(model))
-        if names is None:
-            log.warning("%s does not tell which buffers it holds, so none is read", self.folder)
-            return {}
-        return BufferSpec.from_names(names, model).named(vector)
 
     @cached_property
     def _flat_weights(self) -> Tensor:

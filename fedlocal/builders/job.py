@@ -171,7 +171,7 @@ def print_run_banner(job: Job, run_metadata: Mapping[str, Any]) -> None:
     choices = choices | {"model": model, "partition": describe_partition(config, choices)}
     for line in (
         *_describe_table(job, is_single_run=True),
-        format_headline(job, choices),
+        _format_headline(job, choices),
         *_describe_inferred_partition(job),
         *_describe_evaluation_token_counts(job, choices),
         *_explain_high_memory_use(job, choices),
@@ -223,11 +223,7 @@ def _describe_inferred_partition(job: Job) -> Iterator[str]:
 
 
 def _describe_evaluation_token_counts(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
-    """Return a banner line with the number of evaluations and the tokens that each one covers.
-
-    This applies only if `choices["dataset"]` is "tokens" or "instructions", which evaluate a subset
-    by default. Otherwise the result is empty.
-    """
+    """Return a line on the tokens of each evaluation, for data that evaluate only a subset."""
     sim = job.simulation
     if not isinstance(sim, Simulation) or choices["dataset"] not in ("tokens", "instructions"):
         return ()
@@ -278,7 +274,7 @@ def _explain_high_memory_use(job: Job, choices: Mapping[str, str]) -> Iterator[s
         yield f"memory: every process holds the states of all clients, for {', '.join(callbacks)}"
 
 
-def format_headline(job: Job, choices: Mapping[str, str]) -> str:
+def _format_headline(job: Job, choices: Mapping[str, str]) -> str:
     """Return a line on what a run trains, and where; `choices` has a phrase for each group."""
     sim = job.simulation
     split = choices["partition"]

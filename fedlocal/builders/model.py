@@ -37,7 +37,6 @@ log = get_logger(__name__)
 
 # Keys of the group model that configure the run and not the model.
 MODEL_OPTIONS = tuple(field.name for field in fields(ModelOptions))
-RUN_KEYS = (*MODEL_OPTIONS, "initial_weights")
 # Models that convert images to the scaling of their pretrained weights.
 _RESCALING_MODELS = ("fedlocal.models.torchvision", "fedlocal.models.timm")
 
@@ -47,11 +46,7 @@ def build_configured_model(
 ) -> nn.Module:
     """Build the seeded model that `cfg.model` describes, and load its initial weights, if any.
 
-    Args:
-        cfg: The configuration of the run.
-        dataset: Gives the input shape and the number of outputs.
-        loss: The run's loss; with binary cross-entropy, a classifier gets a single logit.
-        client: Passed to the constructor as `client_id`, for models that differ between clients.
+    The constructor gets `client` as `client_id`, for models that differ between clients.
 
     Raises:
         FileNotFoundError: The file of initial weights is missing.
@@ -60,16 +55,13 @@ def build_configured_model(
     make_model = build_model_factory(cfg)
     if client is not None:
         make_model = partial(make_model, client_id=client)
-    make_model = partial(
-        make_model, **build_image_normalization_kwargs(cfg, get_image_normalization(dataset))
-    )
+    scaling = build_image_normalization_kwargs(cfg, get_image_normalization(dataset))
+    make_model = partial(make_model, **scaling)
     # For two classes, binary cross-entropy needs a single logit.
     has_single_logit = isinstance(loss, BinaryCrossEntropy) and dataset.num_classes is not None
     arguments: list[Any] = [dataset.input_shape, 1 if has_single_logit else dataset.num_outputs]
-    takes_tokens = "num_tokens" in read_signature(make_model).parameters
-    takes_tokens = takes_tokens and (
-        "num_tokens" not in cfg.model or dataset.num_tokens is not None
-    )
+    has_token_count = "num_tokens" not in cfg.model or dataset.num_tokens is not None
+    takes_tokens = "num_tokens" in read_signature(make_model).parameters and has_token_count
     if takes_tokens or str(cfg.model._target_).startswith("fedlocal."):
         _check_fits_data(cfg.model._target_.removeprefix("fedlocal.models."), takes_tokens, dataset)
     if takes_tokens and "num_tokens" not in cfg.model:
@@ -77,7 +69,15 @@ def build_configured_model(
     num_outputs = arguments[1]
     arguments = select_model_arguments(make_model, arguments)
     if not arguments:
-        _warn_of_default_output_count(cfg, make_model, num_outputs)
+        # A constructor that gets no sizes may have another default for its number of outputs.
+        for name, parameter in read_signature(make_model).parameters.items():
+            default = parameter.default
+            is_count = name.endswith(("classes", "outputs", "labels")) and type(default) is int
+            if is_count and name not in cfg.model and default != num_outputs:
+                log.warning(
+                    f"{cfg.model._target_} keeps its default {name}={default}; these data need"
+                    f" +model.{name}={num_outputs}"
+                )
     try:
         read_signature(make_model).bind(*arguments)
     except TypeError as error:
@@ -125,21 +125,6 @@ def select_model_arguments(make_model: Callable[..., nn.Module], sizes: list[Any
             read_signature(make_model).bind(*arguments)
             return arguments
     return sizes
-
-
-def _warn_of_default_output_count(
-    cfg: DictConfig, make_model: Callable[..., nn.Module], num_outputs: int
-) -> None:
-    """Warn if a constructor that gets no sizes has another default for its number of outputs."""
-    for name, parameter in read_signature(make_model).parameters.items():
-        is_count = (
-            name.endswith(("classes", "outputs", "labels")) and type(parameter.default) is int
-        )
-        if is_count and name not in cfg.model and parameter.default != num_outputs:
-            log.warning(
-                f"{cfg.model._target_} keeps its default {name}={parameter.default}; these data"
-                f" need +model.{name}={num_outputs}"
-            )
 
 
 def build_image_normalization_kwargs(
@@ -231,8 +216,8 @@ def _warn_of_pretrained_input_mismatch(cfg: DictConfig, dataset: Dataset, model:
 
 def build_model_factory(cfg: DictConfig) -> Callable[..., nn.Module]:
     """Return the model's constructor with its own settings; it takes (input_shape, num_outputs)."""
-    settings = omit_keys(cfg.model, [*RUN_KEYS, *_select_generic_model_options(cfg)])
-    return instantiate_group("model", settings, _convert_="all")
+    omitted = [*MODEL_OPTIONS, "initial_weights", *_select_generic_model_options(cfg)]
+    return instantiate_group("model", omit_keys(cfg.model, omitted), _convert_="all")
 
 
 def read_model_options(cfg: DictConfig) -> ModelOptions:

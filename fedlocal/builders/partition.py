@@ -75,8 +75,18 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
         ValueError: The scheme or its seed does not fit the data or the number of clients.
     """
     scheme, seed = _build_partition_function(cfg)
-    column = dataset.client_ids if _is_client_id_scheme(scheme) else labels
-    check_partition_labels(cfg, dataset)
+    is_by_client_id = _is_client_id_scheme(scheme)
+    column = dataset.client_ids if is_by_client_id else labels
+    # Structured examples may hide their labels.
+    if not _has_classes(dataset) and _is_structured(dataset):
+        kind = str(cfg.partition._target_).removeprefix("partitions.")
+        base = str(OmegaConf.select(cfg.partition, "base._target_")).removeprefix("partitions.")
+        if {kind, base} & {*LABEL_SCHEMES}:
+            raise ValueError(
+                f"partition={kind} splits by class, but dataset {dataset.name} has no labels 0, 1,"
+                " ...: neither an attribute `targets`, nor such a last entry in its examples;"
+                " partition=iid and partition=quantity need none"
+            )
     ties = dataset.ties if column is labels else None
     if ties is not None and ties.count < len(labels):
         # All examples of a group go to the same client.
@@ -99,15 +109,15 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
             f" seed=...), which fails: {error}"
         ) from error
     # These may explain why the split fails.
-    warn_of_missing_skew(cfg, dataset, _is_client_id_scheme(scheme))
-    warn_of_ignored_client_ids(cfg, dataset, _is_client_id_scheme(scheme))
-    split = add_copies(cfg, scheme)
+    warn_of_missing_skew(cfg, dataset, is_by_client_id)
+    warn_of_ignored_client_ids(cfg, dataset, is_by_client_id)
+    split = _add_copies(cfg, scheme)
     try:
         partition = Partition.of(split(column, cfg.K, seed=seed), cfg.K, len(column))
     except ValueError as error:
         what = "partition" if ties is None else f"partition of {ties.count} groups"
         raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
-    check_no_copies_across_machines(cfg, dataset)
+    _check_no_copies_across_machines(cfg, dataset)
     _check_mixed_loaders(dataset, partition)
     return partition if ties is None else _expand_groups_to_examples(partition, ties)
 
@@ -123,13 +133,10 @@ def _expand_groups_to_examples(group_partition: Partition, example_groups: Ties)
     `example_groups` gives the group of each example. An index array that several clients share in
     `group_partition` is also one shared array in the result.
     """
-    chunks = {
-        id(chunk): chunk for client_chunks in group_partition.chunks for chunk in client_chunks
-    }
-    rows = dict(zip(chunks, example_groups.examples(*chunks.values()), strict=True))
-    partition = Partition.from_chunks(
-        [rows[id(chunk)] for chunk in client_chunks] for client_chunks in group_partition.chunks
-    )
+    held = group_partition.chunks
+    distinct = {id(chunk): chunk for chunks in held for chunk in chunks}
+    rows = dict(zip(distinct, example_groups.examples(*distinct.values()), strict=True))
+    partition = Partition.from_chunks([rows[id(chunk)] for chunk in chunks] for chunks in held)
     partition.num_filled = group_partition.num_filled
     return set_redundancy(partition, get_redundancy(group_partition))
 
@@ -140,7 +147,7 @@ def _build_partition_function(cfg: DictConfig) -> tuple[Any, int]:
     Raises:
         ValueError: The seed is negative, or a nested `partition.base` sets its own seed.
     """
-    scheme = omit_keys(cfg.partition, ["bins"] * has_bins_key(cfg.partition))
+    scheme = omit_keys(cfg.partition, ["bins"] * _has_bins_key(cfg.partition))
     partition_seed = scheme.get("seed")
     if partition_seed is not None and partition_seed < 0:
         raise ValueError(
@@ -272,7 +279,7 @@ def warn_of_label_mismatch(dataset: Dataset, task: Task | None) -> None:
         )
 
 
-def has_bins_key(partition_config: DictConfig) -> bool:
+def _has_bins_key(partition_config: DictConfig) -> bool:
     """Return whether the group `partition` has a key `bins` that is not its scheme's argument."""
     return "bins" in partition_config and is_bins_key_builtin(partition_config)
 
@@ -301,7 +308,7 @@ def bin_targets(cfg: DictConfig, dataset: Dataset) -> NDArray[np.int64] | None:
         groups = dataset.ties.groups
         values = np.bincount(groups, values)[groups] / np.bincount(groups)[groups]
     labels = _assign_quantiles(values, bins)
-    if (count := labels.max() + 1) < bins and has_bins_key(cfg.partition):
+    if (count := labels.max() + 1) < bins and _has_bins_key(cfg.partition):
         log.warning(
             "partition.bins=%d fills only %d of its bins, as equal targets share one", bins, count
         )
@@ -318,20 +325,6 @@ def _assign_quantiles(values: FloatArray, bins: int) -> NDArray[np.int64]:
     ranks = counts.cumsum() - counts / 2
     quantiles = ranks * min(bins, len(values)) // len(values)
     return np.unique(quantiles, return_inverse=True)[1].astype(np.int64)[codes]
-
-
-def check_partition_labels(cfg: DictConfig, dataset: Dataset) -> None:
-    """Refuse a partition by label of structured examples, whose labels may be hidden."""
-    if _has_classes(dataset) or not _is_structured(dataset):
-        return
-    kind = str(cfg.partition._target_).removeprefix("partitions.")
-    base = str(OmegaConf.select(cfg.partition, "base._target_")).removeprefix("partitions.")
-    if {kind, base} & {*LABEL_SCHEMES}:
-        raise ValueError(
-            f"partition={kind} splits by class, but dataset {dataset.name} has no labels 0, 1, ...:"
-            " neither an attribute `targets`, nor such a last entry in its examples; partition=iid"
-            " and partition=quantity need none"
-        )
 
 
 def warn_of_missing_skew(cfg: DictConfig, dataset: Dataset, is_by_client_id: bool) -> None:
@@ -374,7 +367,7 @@ def _find_label_scheme(group: object, key: str) -> str:
 
 
 def _choose_bins(cfg: DictConfig, dataset: Dataset) -> int | None:
-    if has_bins_key(cfg.partition):
+    if _has_bins_key(cfg.partition):
         return cfg.partition.bins
     needs_classes = _find_label_scheme(cfg.partition, "partition") and not _has_classes(dataset)
     return DEFAULT_BINS if needs_classes and _has_one_numeric_target(dataset) else None
@@ -410,7 +403,7 @@ def has_added_copies(cfg: DictConfig) -> bool:
     return _is_ri_sgd(cfg) or cfg.redundancy > 0
 
 
-def add_copies(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any]:
+def _add_copies(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any]:
     """Return the partition function `scheme`, with the copies that the run adds to it, if any.
 
     Raises:
@@ -450,7 +443,7 @@ def add_copies(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any
     return partial(instantiate_group("partition", wrapper, _partial_=True), base=base)
 
 
-def check_no_copies_across_machines(cfg: DictConfig, dataset: Dataset) -> None:
+def _check_no_copies_across_machines(cfg: DictConfig, dataset: Dataset) -> None:
     """Raise ValueError if a deployment is configured to copy examples between clients.
 
     The check also applies on a server that holds no examples.

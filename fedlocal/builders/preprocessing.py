@@ -1,7 +1,7 @@
 """Give a run the preprocessing of its initial weights, and describe the format of its images."""
 
 import json
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -93,9 +93,26 @@ def adopt_preprocessing(cfg: DictConfig) -> Adoption:
     stated = frozenset(
         kind for kind, keys in _KEYS.items() if any(_is_stated(cfg, k) for k in keys)
     )
-    settings = dict(_list_image_settings(cfg, weights.parent / IMAGE_FORMAT))
-    if "tokens" not in stated:
-        settings |= _list_token_settings(weights)
+    settings = dict[str, Any]()
+    if (path := weights.parent / IMAGE_FORMAT).is_file():
+        images = read_image_format(path)
+        if images.pretrained and images.size:
+            settings["model.image_size"] = images.size[0]
+        # A pretrained model undoes the dataset's scaling, and applies its own.
+        if images.scaling and not cfg.model.get("pretrained"):
+            scaling = asdict(images.scaling)
+            settings["dataset.normalize"] = {key: [*one] for key, one in scaling.items()}
+        if images.reading and images.reading.fit:
+            settings["dataset.size"] = images.reading.shape[-1]
+    if "tokens" not in stated and (path := weights.parent / VOCABULARY).is_file():
+        vocabulary = read_vocabulary(path)
+        if vocabulary.tokenizer or vocabulary.characters:
+            settings["dataset.tokenizer"] = vocabulary.tokenizer or str(path)
+        if vocabulary.words or vocabulary.characters:
+            # A run's file counts as private, unlike the public text that it may have come from.
+            public = read_source_setting(weights, "dataset.preparation")
+            has_public = public and Path(public).is_file()
+            settings["dataset.preparation"] = public if has_public else str(path)
     table = None
     if "table" not in stated and (path := weights.parent / PREPARATION).is_file():
         fitted = read_table_preprocessing(path)
@@ -119,31 +136,6 @@ def _is_stated(cfg: DictConfig, key: str) -> bool:
     group, _, name = key.partition(".")
     settings: Any = OmegaConf.to_container(cfg[group])
     return settings.get(name) is not None and "default_size:" not in str(settings[name])
-
-
-def _list_image_settings(cfg: DictConfig, path: Path) -> Iterator[tuple[str, Any]]:
-    if not path.is_file():
-        return
-    saved = read_image_format(path)
-    if saved.pretrained and saved.size:
-        yield "model.image_size", saved.size[0]
-    # A pretrained model undoes the dataset's scaling, and applies its own.
-    if saved.scaling and not cfg.model.get("pretrained"):
-        yield "dataset.normalize", {key: [*one] for key, one in asdict(saved.scaling).items()}
-    if saved.reading and saved.reading.fit:
-        yield "dataset.size", saved.reading.shape[-1]
-
-
-def _list_token_settings(weights: Path) -> Iterator[tuple[str, str]]:
-    if not (path := weights.parent / VOCABULARY).is_file():
-        return
-    saved = read_vocabulary(path)
-    if saved.tokenizer or saved.characters:
-        yield "dataset.tokenizer", saved.tokenizer or str(path)
-    if saved.words or saved.characters:
-        # A run's file counts as private, unlike the public text that it may have come from.
-        public = read_source_setting(weights, "dataset.preparation")
-        yield "dataset.preparation", public if public and Path(public).is_file() else str(path)
 
 
 def check_data_fits_weights(cfg: DictConfig, dataset: Dataset, stated: Collection[str]) -> None:
@@ -384,13 +376,11 @@ def infer_image_format(
         scaling=(conversion.given and conversion.expected) or scaling,
         pretrained=conversion.expected is not None,
         transform_input=getattr(model, "transform_input", False) is True,
-        reading=None
-        if dataset_config is None
-        else _infer_file_preprocessing(dataset, dataset_config),
+        reading=None if dataset_config is None else _infer_reading(dataset, dataset_config),
     )
 
 
-def _infer_file_preprocessing(dataset: Dataset, dataset_config: DictConfig) -> ImageReading | None:
+def _infer_reading(dataset: Dataset, dataset_config: DictConfig) -> ImageReading | None:
     """Return how the dataset configured by `dataset_config` turns image files into model inputs.
 
     Returns None unless the dataset has labeled images with a known scaling.

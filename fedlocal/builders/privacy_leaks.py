@@ -41,9 +41,7 @@ SOURCE_KEYS = ("_target_", "path", "root", "repo")
 def find_splits_from_private_data(dataset: Dataset, loader_path: str) -> dict[str, bool]:
     """Return whether the sets "test" and "validation" hold the clients' examples, where known.
 
-    Args:
-        dataset: The loaded dataset.
-        loader_path: The dotted path of its loader, `cfg.dataset._target_`.
+    `loader_path` is `cfg.dataset._target_`.
     """
     owned = {*dataset.set_aside}
     if dataset.test_client_ids is not None:
@@ -158,10 +156,7 @@ def find_pretraining_privacy_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
 
 
 def _has_matching_checksum(weights_file: Path) -> bool:
-    """Return whether a weights file passes the check against the run's checksums in its folder.
-
-    If so, the run described in that folder wrote the weights. Returns False without checksums.
-    """
+    """Return whether the checksums in a file's folder show that the folder's run wrote it."""
     try:
         verify_checksum(weights_file)
     except FileRefused:
@@ -177,10 +172,8 @@ def _has_same_source(first: Mapping[str, Any], second: Mapping[str, Any]) -> boo
     keys = {*first} & {*second} - {VALIDATION_FRACTION_KEY, *SHARED_DATASET_KEYS}
     if str(first["_target_"]).startswith(BUILTIN_DATASET_PREFIX):
         keys &= {*SOURCE_KEYS}
-    return all(
-        _normalize_source(key, first[key]) == _normalize_source(key, second[key]) for key in keys
-    )
 
+    def normalize(key: str, value: object) -> object:
+        return Path(str(value)).expanduser().resolve() if key in ("path", "root") else str(value)
 
-def _normalize_source(key: str, value: object) -> object:
-    return Path(str(value)).expanduser().resolve() if key in ("path", "root") else str(value)
+    return all(normalize(key, first[key]) == normalize(key, second[key]) for key in keys)

@@ -1,4 +1,4 @@
-"""Construction of a run from the composed configuration.
+"""Build a run from its composed configuration, through the dataclasses of `api/definition.py`.
 
 User errors are found here, before any file is written: a ValueError or OSError of a component
 becomes a one-line `ConfigError`.
@@ -19,6 +19,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.api.preparation import prepare_simulation
+from fedlocal.builders import data, privacy_leaks
 from fedlocal.builders.clients import build_client_test_sets, build_clients, is_validation_only
 from fedlocal.builders.components import (
     build_configured_strategy,
@@ -26,15 +27,6 @@ from fedlocal.builders.components import (
     build_personalized_model_trainer,
     build_user_method,
     check_method_takes_lr_and_period,
-)
-from fedlocal.builders.data import (
-    build_dataset,
-    build_dataset_hash_function,
-    choose_test_fold_or_client,
-    fit_table_preprocessing,
-    load_data_and_fill_settings,
-    split_public_inputs,
-    to_optional_pair,
 )
 from fedlocal.builders.data_function import DataFunction
 from fedlocal.builders.initial_weights import check_scored_examples
@@ -60,13 +52,6 @@ from fedlocal.builders.preprocessing import (
     check_data_fits_weights,
     check_model_fits_weights,
     infer_image_format,
-)
-from fedlocal.builders.privacy_leaks import (
-    find_preprocessing_privacy_costs,
-    find_pretraining_privacy_costs,
-    find_splits_from_private_data,
-    list_public_sets,
-    write_draft_on_refusal,
 )
 from fedlocal.builders.run_length import choose_limits, fill_evaluation_interval, set_rounds
 from fedlocal.data.dataset import Dataset, UnknownGroups
@@ -98,7 +83,6 @@ from fedlocal.rounds.privacy.budget import BudgetExceeded
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks import check_callbacks
 from fedlocal.runs.callbacks.progress_checks import StaleTraceCheck
-from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.record.values import describe_model_layers
 from fedlocal.runtime.changed_values import StaleTraceDetector
 from fedlocal.runtime.distributed import Distributed
@@ -174,11 +158,7 @@ def build(cfg: DictConfig, preprocessing: str | None = None, folder: Path | None
 
 
 def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) -> Job:
-    """Validate the configuration, load the data, and build all components of the runnable job.
-
-    Settings that the dataset decides, such as the number of clients, are filled into `cfg`.
-    See `build` for the other arguments.
-    """
+    """Do the work of `build`, and fill the settings that the data decide, such as K, into `cfg`."""
     # Check all that can be checked before the data are loaded.
     open_keys = pop_data_derived_settings(cfg)
     stored_partition = pop_stored_partition(cfg)
@@ -192,11 +172,11 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
     preprocessing = preprocessing or adoption.table
 
     # Load the data now if they decide K or the partition, because other groups may depend on K.
-    load_data = partial(build_dataset, cfg, preprocessing, data_function)
+    load_data = partial(data.build_dataset, cfg, preprocessing, data_function)
     early_dataset = None
     split_advice = ""
     if cfg.K is None or open_keys:
-        early_dataset, split_advice = load_data_and_fill_settings(cfg, open_keys, load_data)
+        early_dataset, split_advice = data.load_data_and_fill_settings(cfg, open_keys, load_data)
     if awaits_client_count:
         check_config_keys_and_types(cfg)
 
@@ -211,9 +191,9 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
     quantiles = bin_targets(cfg, dataset)
     labels = get_partition_labels(dataset) if quantiles is None else quantiles
     partition = choose_partition(build_partition(cfg, dataset, labels), stored_partition)
-    algorithm = build_algorithm(cfg, strategy, protocol)
-    fill_evaluation_defaults(cfg, algorithm, partition, is_remote=dataset.here is not None)
-    dataset = fit_table_preprocessing(cfg, dataset, partition)
+    algorithm = _build_algorithm(cfg, strategy, protocol)
+    _fill_evaluation_defaults(cfg, algorithm, partition, is_remote=dataset.here is not None)
+    dataset = data.fit_table_preprocessing(cfg, dataset, partition)
 
     # Build the model, the clients and the evaluation sets.
     if cfg.model.initial_weights is not None:
@@ -226,13 +206,13 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
         check_model_fits_weights(cfg, images, "images" in adoption.stated)
     network = describe_model_layers(model)
     callbacks = check_callbacks([*build_entries(cfg, "callbacks").values()])
-    public, validation = split_public_inputs(cfg, dataset)
+    public, validation = data.split_public_inputs(cfg, dataset)
     clients = build_clients(dataset, partition)
     checkpoint = instantiate_group("checkpoint", cfg.checkpoint)
     client_test = build_client_test_sets(cfg, dataset, partition)
     if cfg.rounds == 0 and cfg.evaluate.clients and client_test is None:
         check_scored_examples(cfg)
-    test_part, names = choose_test_fold_or_client(cfg), dataset.client_names
+    test_part, names = data.choose_test_fold_or_client(cfg), dataset.client_names
     if isinstance(test_part, Site) and names is not None and str(test_part.client) not in names:
         test_part = Site(names[int(test_part.client)])
     if dataset.here is None and getattr(dataset.client_ids, "nbytes", 0) >= GC_THRESHOLD_BYTES:
@@ -243,31 +223,37 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
 
     # A node's own test set is scored only as `client_test`, to which the site's rules apply.
     is_test_local = bool(dataset.here) and dataset.test_client_ids is not None
+    hides_test = is_test_local or is_validation_only(cfg)
     build_model = partial(build_configured_model, cfg, dataset, loss)
     problem = Problem(
         model=build_model if has_model_per_client else model,
         clients=clients,
         loss=loss,
-        test=None
-        if is_test_local or is_validation_only(cfg)
-        else to_optional_pair(dataset.x_test, dataset.y_test),
+        test=None if hides_test else data.to_optional_pair(dataset.x_test, dataset.y_test),
         options=read_model_options(cfg),
         validation=validation,
         public=public if is_method else None,
         client_test=client_test,
         learnt=[
-            *find_preprocessing_privacy_costs(cfg, dataset),
-            *find_pretraining_privacy_costs(cfg),
+            *privacy_leaks.find_preprocessing_privacy_costs(cfg, dataset),
+            *privacy_leaks.find_pretraining_privacy_costs(cfg),
         ],
-        set_aside=find_splits_from_private_data(dataset, str(cfg.dataset._target_)),
+        set_aside=privacy_leaks.find_splits_from_private_data(dataset, str(cfg.dataset._target_)),
         forward=import_custom_forward(cfg),
         origin=dataset.origin,
     )
     client_runtime = runtime.inner if isinstance(runtime, Engine) else runtime
-    environment = build_environment(cfg, client_runtime, has_engine=engine is not None)
-    observation = build_observation(cfg, dataset, checkpoint, scoring)
+    environment = _build_environment(cfg, client_runtime, has_engine=engine is not None)
+    observation = Observation(
+        evaluate=instantiate_group("evaluate", cfg.evaluate),
+        diagnostics=cfg.diagnostics,
+        goal=instantiate_group("goal", cfg.goal),
+        metrics=_add_errors_in_file_units(build_metrics(cfg), dataset),
+        checkpoint=checkpoint,
+        scoring=scoring,
+    )
     draft = build_column_metadata_template(dataset) if algorithm.privacy and dataset.learnt else ""
-    with write_draft_on_refusal(draft, folder):
+    with privacy_leaks.write_draft_on_refusal(draft, folder):
         sim = prepare_simulation(problem, algorithm, environment, observation)
     sim = fill_evaluation_interval(cfg, sim)
     cfg.batch_order = sim.batch_order
@@ -308,7 +294,7 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
         else dataset.overview,
         test_part=test_part,
         terms=_list_regression_terms(cfg, dataset),
-        compute_data_digest=build_dataset_hash_function(dataset) if has_digest else None,
+        compute_data_digest=data.build_dataset_hash_function(dataset) if has_digest else None,
         deterministic=cfg.deterministic,
         accepted=tuple(cfg.get("accept", ())),
         vocabulary=dataset.vocabulary,
@@ -317,25 +303,12 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
         network=network,
         schema=get_schema(dataset),
         test_groups=dataset.test_groups,
-        public_sets=list_public_sets(sim, algorithm.privacy, problem.set_aside),
+        public_sets=privacy_leaks.list_public_sets(sim, algorithm.privacy, problem.set_aside),
         has_client_hold_out=client_test is None,
         images=infer_image_format(
             dataset, model, None if import_custom_forward(cfg) else cfg.dataset
         ),
     )
-
-
-def _prepare_scoring_without_training(cfg: DictConfig, runtime: Runtime | Engine) -> None:
-    """Check that a run supports `rounds=0`, and replace its evaluation interval of 0."""
-    cfg.evaluate.every = 1
-    if cfg.get("privacy") is not None:
-        raise ValueError("rounds=0 scores a model without training; leave privacy out")
-    is_at_sites = cfg.dataset.get("_target_") == "fedlocal.data.on_nodes"
-    if is_at_sites or isinstance(runtime, Engine | Distributed):
-        raise ValueError(
-            "rounds=0 scores a model in one process; run `fedlocal rounds=0"
-            " model.initial_weights=FILE` with the default runtime, where the data are"
-        )
 
 
 def _check_config_before_loading_data(cfg: DictConfig, awaits_client_count: bool) -> None:
@@ -356,55 +329,20 @@ def _check_config_before_loading_data(cfg: DictConfig, awaits_client_count: bool
                 raise
 
 
-def _list_regression_terms(cfg: DictConfig, dataset: Dataset) -> Sequence[Term]:
-    """Return the table column and scaling behind each coefficient of a binary logistic regression.
-
-    The result is empty for other models, with a user's `forward`, and for data on other machines.
-    """
-    is_logistic = (
-        cfg.model.get("_target_") == "fedlocal.models.logistic" and dataset.num_classes == 2
-    )
-    if not is_logistic or dataset.here is not None or import_custom_forward(cfg):
-        return ()
-    return dataset.terms if dataset.preparation is None else dataset.preparation.terms
-
-
-@contextmanager
-def _name_earlier_release(folder: Path | None) -> Iterator[None]:
-    """Add the remedies for a stored run to a refusal that asks for other settings."""
-    try:
-        yield
-    except ConfigError as error:
-        kinds = {type(cause) for cause in list_causes(error)} & {UnknownGroups, BudgetExceeded}
-        if not kinds or folder is None or not (folder / ORIGIN).exists():
-            raise
-        version = read_stored("origin", folder / ORIGIN)["versions"]["fedlocal"]
-        if remedies := describe_remedies(version, is_private=BudgetExceeded in kinds):
-            raise ConfigError(f"{error}. These settings need a new run. {remedies}") from error
-        raise
+def _prepare_scoring_without_training(cfg: DictConfig, runtime: Runtime | Engine) -> None:
+    """Check that a run supports `rounds=0`, and replace its evaluation interval of 0."""
+    cfg.evaluate.every = 1
+    if cfg.get("privacy") is not None:
+        raise ValueError("rounds=0 scores a model without training; leave privacy out")
+    is_at_sites = cfg.dataset.get("_target_") == "fedlocal.data.on_nodes"
+    if is_at_sites or isinstance(runtime, Engine | Distributed):
+        raise ValueError(
+            "rounds=0 scores a model in one process; run `fedlocal rounds=0"
+            " model.initial_weights=FILE` with the default runtime, where the data are"
+        )
 
 
-@contextmanager
-def _convert_to_config_errors() -> Iterator[None]:
-    """Re-raise errors from invalid settings or user code as a one-line `ConfigError`."""
-    try:
-        yield
-    except Exception as error:
-        # Hydra wraps the exceptions of the functions that it calls.
-        wrapped = isinstance(error, InstantiationException)
-        cause = error.__cause__ or error if wrapped else error
-        if message := describe_user_code_error(cause):
-            raise ConfigError(
-                prefix_error_with_config_group(error, message) if wrapped else message
-            ) from error
-        # The TypeError of a call that does not fit a signature has no frame inside the function.
-        is_mismatch = isinstance(cause, TypeError) and len(list_frames_without_wrappers(cause)) <= 1
-        if not isinstance(cause, USER_ERRORS) and not (wrapped and is_mismatch):
-            raise
-        raise ConfigError(format_error_line(error)) from error
-
-
-def build_algorithm(
+def _build_algorithm(
     cfg: DictConfig, strategy: Strategy | Method, protocol: RunProtocol
 ) -> Algorithm:
     """Bundle a strategy with the configured rounds, batching, client sampling and privacy.
@@ -439,7 +377,7 @@ def build_algorithm(
     )
 
 
-def fill_evaluation_defaults(
+def _fill_evaluation_defaults(
     cfg: DictConfig, algorithm: Algorithm, partition: Partition, is_remote: bool
 ) -> None:
     """Replace a null `evaluate.clients` or `goal.metric` in `cfg` by the algorithm's default.
@@ -465,7 +403,7 @@ def fill_evaluation_defaults(
     cfg.goal.metric = column
 
 
-def build_environment(cfg: DictConfig, runtime: Runtime, has_engine: bool) -> Environment:
+def _build_environment(cfg: DictConfig, runtime: Runtime, has_engine: bool) -> Environment:
     """Build a run's device, and its simulated clock, faults and attacks.
 
     `runtime` executes the clients' local steps, in an engine such as Flower's if it `has_engine`.
@@ -503,20 +441,6 @@ def build_environment(cfg: DictConfig, runtime: Runtime, has_engine: bool) -> En
     )
 
 
-def build_observation(
-    cfg: DictConfig, dataset: Dataset, checkpoint: Checkpointing, scoring: Scoring
-) -> Observation:
-    """Build what a run measures and saves, and its goal."""
-    return Observation(
-        evaluate=instantiate_group("evaluate", cfg.evaluate),
-        diagnostics=cfg.diagnostics,
-        goal=instantiate_group("goal", cfg.goal),
-        metrics=_add_errors_in_file_units(build_metrics(cfg), dataset),
-        checkpoint=checkpoint,
-        scoring=scoring,
-    )
-
-
 def build_scoring(cfg: DictConfig) -> Scoring:
     """Build the settings of the optional keys `scoring.*`; raise ValueError for an invalid one."""
     given = cfg.get("scoring") or {}
@@ -551,3 +475,49 @@ def _add_errors_in_file_units(metrics: dict[str, Any], dataset: Dataset) -> dict
         if (factor := factors.get(type(metric))) is not None:
             metrics.setdefault(name + FILE_UNITS_SUFFIX, _ScaledError(metric, factor))
     return metrics
+
+
+def _list_regression_terms(cfg: DictConfig, dataset: Dataset) -> Sequence[Term]:
+    """Return the table column and scaling behind each coefficient of a binary logistic regression.
+
+    The result is empty for other models, with a user's `forward`, and for data on other machines.
+    """
+    is_logistic = cfg.model.get("_target_") == "fedlocal.models.logistic"
+    is_binary = dataset.num_classes == 2
+    if not (is_logistic and is_binary) or dataset.here is not None or import_custom_forward(cfg):
+        return ()
+    return dataset.terms if dataset.preparation is None else dataset.preparation.terms
+
+
+@contextmanager
+def _name_earlier_release(folder: Path | None) -> Iterator[None]:
+    """Add the remedies for a stored run to a refusal that asks for other settings."""
+    try:
+        yield
+    except ConfigError as error:
+        kinds = {type(cause) for cause in list_causes(error)} & {UnknownGroups, BudgetExceeded}
+        if not kinds or folder is None or not (folder / ORIGIN).exists():
+            raise
+        version = read_stored("origin", folder / ORIGIN)["versions"]["fedlocal"]
+        if remedies := describe_remedies(version, is_private=BudgetExceeded in kinds):
+            raise ConfigError(f"{error}. These settings need a new run. {remedies}") from error
+        raise
+
+
+@contextmanager
+def _convert_to_config_errors() -> Iterator[None]:
+    """Re-raise errors from invalid settings or user code as a one-line `ConfigError`."""
+    try:
+        yield
+    except Exception as error:
+        # Hydra wraps the exceptions of the functions that it calls.
+        wrapped = isinstance(error, InstantiationException)
+        cause = error.__cause__ or error if wrapped else error
+        if message := describe_user_code_error(cause):
+            line = prefix_error_with_config_group(error, message) if wrapped else message
+            raise ConfigError(line) from error
+        # The TypeError of a call that does not fit a signature has no frame inside the function.
+        is_mismatch = isinstance(cause, TypeError) and len(list_frames_without_wrappers(cause)) <= 1
+        if not isinstance(cause, USER_ERRORS) and not (wrapped and is_mismatch):
+            raise
+        raise ConfigError(format_error_line(error)) from error

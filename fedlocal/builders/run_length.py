@@ -1,9 +1,8 @@
 """The length of a configured run, and its learning rate schedule.
 
-Fit the default length of a learning rate schedule to rounds of different lengths.
-
-The defaults in conf/rate assume equal rounds. The fitted values are written to the configuration,
-so a run stores them, and keeps them when it is extended.
+The default horizons in conf/rate assume equal rounds, and are fitted to rounds of different
+lengths. The fitted values are written to the configuration, so a run stores them, and keeps them
+when it is extended.
 """
 
 from bisect import bisect_left
@@ -59,8 +58,6 @@ StepCounter = Callable[[int], Any]
 def fit_run_length(cfg: DictConfig, period: Period) -> None:
     """Fit `rounds`, and the default horizons of schedules and privacy, to the steps of a run.
 
-    The fitted values are written to `cfg`, so a run stores them.
-
     Raises:
         ValueError: A horizon needs the number of rounds, which is not known in advance.
     """
@@ -77,7 +74,14 @@ def fit_run_length(cfg: DictConfig, period: Period) -> None:
         _pin_references_to_rounds(cfg, (*_SCHEDULE_GROUPS, "privacy"))
         cfg.rounds = limit
     if cfg.stop_at_steps and not is_known:
-        fit_horizon_to_steps(cfg)
+        # Make a default horizon span `steps`, if it can do without counting rounds.
+        key = _find_default_horizon(cfg)
+        if key == "rate.shift":
+            cfg.rate.shift = cfg.steps
+        elif key not in (None, "rate.at"):
+            OmegaConf.update(cfg, key, OmegaConf.select(cfg, key))
+            if OmegaConf.select(cfg, DECAY_STEPS_KEY) is None:
+                OmegaConf.update(cfg, DECAY_STEPS_KEY, cfg.steps, force_add=True)
         _check_needs_no_rounds(cfg, period)
 
 
@@ -85,6 +89,48 @@ def set_rounds(cfg: DictConfig, rounds: int) -> None:
     """Replace the rounds that were counted from `steps` and `H`; the period stays as it is."""
     _pin_references_to_rounds(cfg, ("strategy", "period"))
     cfg.rounds = rounds
+
+
+def count_planned_rounds(cfg: DictConfig, steps_in: StepCounter) -> int:
+    """Return the rounds of a run whose rounds have known lengths, also with `stop_at_steps`."""
+    if not cfg.stop_at_steps:
+        return cfg.rounds
+    limit = cfg.steps if OmegaConf.is_interpolation(cfg, "rounds") else cfg.rounds
+    return bisect_left(range(limit), cfg.steps, key=steps_in)
+
+
+def fit_default_horizon(cfg: DictConfig, steps_in: StepCounter) -> None:
+    """Make the default horizon in `cfg.rate` follow the planned steps, if the rounds differ."""
+    key = _find_default_horizon(cfg)
+    if key is None or OmegaConf.select(cfg, BY_STEPS_KEY) is False or steps_in(1) is None:
+        return
+    rounds = count_planned_rounds(cfg, steps_in)
+    if all(steps_in(count) == count * steps_in(1) for count in range(1, rounds + 1)):
+        if key == "rate.shift" and cfg.stop_at_steps and cfg.rate.shift != steps_in(rounds):
+            cfg.rate.shift = int(steps_in(rounds))
+        return
+    steps = int(steps_in(rounds))
+    first_drop = bisect_left(range(rounds), steps / 2, key=steps_in)
+    # Two drops in one round would count as one.
+    second_drop = bisect_left(range(rounds), 3 * steps / 4, lo=first_drop + 1, key=steps_in)
+    values = {"rate.at": [first_drop, second_drop], "rate.shift": steps}
+    OmegaConf.update(cfg, key, values.get(key, rounds))
+    OmegaConf.update(cfg, BY_STEPS_KEY, True, force_add=True)
+
+
+def _find_default_horizon(cfg: DictConfig) -> str | None:
+    """Return the key of a built-in schedule's horizon; None if it has none, or a stated one."""
+    if not isinstance(cfg.get("rate"), DictConfig):
+        return None
+    written = flatten({"rate": OmegaConf.to_container(cfg.rate, resolve=False)})
+    targets = [str(value) for key, value in written.items() if key.endswith("._target_")]
+    if not all(target.startswith("fedlocal.") for target in targets):
+        return None
+    for key, default in DEFAULT_HORIZONS.items():
+        # `compose` adds a prefix to the names of resolvers.
+        if str(written.get(key)).replace("${fedlocal.", "${") == str(default):
+            return key
+    return None
 
 
 def _list_references_to_rounds(cfg: DictConfig, groups: Collection[str]) -> list[str]:
@@ -117,7 +163,14 @@ def _check_needs_no_rounds(cfg: DictConfig, period: Period) -> None:
 def choose_limits(cfg: DictConfig, method: Strategy | Method) -> tuple[int, int | None]:
     """Return a run's most rounds, and the local steps that end it; None if the rounds do."""
     if is_budget_goal(cfg.get("goal")):
-        _warn_of_schedule_under_budget(cfg)
+        written: Any = OmegaConf.to_container(cfg, resolve=False)
+        for group in _SCHEDULE_GROUPS:
+            if "rounds}" in str(written.get(group)) or OmegaConf.select(cfg, f"{group}.by_steps"):
+                log.warning(
+                    "the schedule of %s is planned for %s rounds; if the budget of %s ends the run"
+                    " in another round, set the schedule's length yourself",
+                    group, cfg.rounds, cfg.goal.metric,
+                )  # fmt: skip
     if not cfg.stop_at_steps:
         return cfg.rounds, None
     is_strategy = isinstance(method, Strategy)
@@ -137,7 +190,9 @@ def fill_evaluation_interval(cfg: DictConfig, sim: AnySimulation) -> AnySimulati
     """Return a run that has a goal with an interval that its limit of rounds does not decide."""
     # A server builds its run again when it knows the sites' sizes.
     awaits_sizes = "own" in cfg.dataset and not cfg.dataset.get("sizes")
-    if awaits_sizes or not (has_default_interval(cfg) and sim.goal.is_set):
+    written: Any = OmegaConf.to_container(cfg.evaluate, resolve=False)
+    is_default = "default_interval:" in str(written.get("every"))
+    if awaits_sizes or not (is_default and sim.goal.is_set):
         return sim
     every = 1
     if sim.goal.target is None or sim.goal.column in (*COST_FIELDS, LOCAL_LOSS):
@@ -174,18 +229,6 @@ def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
         )  # fmt: skip
 
 
-def _warn_of_schedule_under_budget(cfg: DictConfig) -> None:
-    """Warn of each learning rate schedule that is planned for the run's limit."""
-    written: Any = OmegaConf.to_container(cfg, resolve=False)
-    for group in _SCHEDULE_GROUPS:
-        if "rounds}" in str(written.get(group)) or OmegaConf.select(cfg, f"{group}.by_steps"):
-            log.warning(
-                "the schedule of %s is planned for %s rounds; if the budget of %s ends the run in"
-                " another round, set the schedule's length yourself",
-                group, cfg.rounds, cfg.goal.metric,
-            )  # fmt: skip
-
-
 def _count_rounds_for_steps(period: Period, steps: int) -> int:
     steps_in: Any = period.steps_in
     return bisect_left(range(steps), steps, key=steps_in)
@@ -207,9 +250,8 @@ def build_lr_schedule(cfg: DictConfig) -> Any:
     if (decay_steps := shared.get("decay_steps")) is not None:
         check_integer("rate.decay_steps", decay_steps, 1)
         rate = _end_decay_at_step(rate, decay_steps)
-    if (
-        warmup := [key for key in shared if key.startswith("warmup_")]
-    ) and "warmup_steps" not in shared:
+    warmup = [key for key in shared if key.startswith("warmup_")]
+    if warmup and "warmup_steps" not in shared:
         log.warning("rate.%s has no effect without fedlocal's rate.warmup_steps", min(warmup))
     if not (steps := shared.get("warmup_steps")):
         return rate
@@ -246,76 +288,3 @@ def _end_decay_at_step(rate: Any, steps: int) -> Any:
     if type(rate) not in (CosineRate, LinearRate):
         raise ValueError(f"rate.decay_steps needs a cosine or linear decay, got {rate}")
     return DecayUntilStep(rate, steps)
-
-
-def warn_of_long_warmup(cfg: DictConfig, lr_schedule: object, total_steps: int | None) -> None:
-    """Warn if the learning rate warm-up is longer than the run's local steps."""
-    if (
-        isinstance(lr_schedule, WarmupRate)
-        and total_steps is not None
-        and total_steps < lr_schedule.steps
-    ):
-        key = "rate.warmup_steps" if cfg.rate.get("warmup_steps") else "rate.steps"
-        log.warning(
-            "the learning rate warm-up of %s=%s is longer than the run, which has %s local steps;"
-            " lower %s", key, lr_schedule.steps, total_steps, key,
-        )  # fmt: skip
-
-
-def fit_default_horizon(cfg: DictConfig, steps_in: StepCounter) -> None:
-    """Make the default horizon in `cfg.rate` follow the planned steps, if the rounds differ."""
-    key = _find_default_horizon(cfg)
-    if key is None or OmegaConf.select(cfg, BY_STEPS_KEY) is False or steps_in(1) is None:
-        return
-    rounds = count_planned_rounds(cfg, steps_in)
-    if all(steps_in(count) == count * steps_in(1) for count in range(1, rounds + 1)):
-        if key == "rate.shift" and cfg.stop_at_steps and cfg.rate.shift != steps_in(rounds):
-            cfg.rate.shift = int(steps_in(rounds))
-        return
-    steps = int(steps_in(rounds))
-    first_drop = bisect_left(range(rounds), steps / 2, key=steps_in)
-    # Two drops in one round would count as one.
-    second_drop = bisect_left(range(rounds), 3 * steps / 4, lo=first_drop + 1, key=steps_in)
-    values = {"rate.at": [first_drop, second_drop], "rate.shift": steps}
-    OmegaConf.update(cfg, key, values.get(key, rounds))
-    OmegaConf.update(cfg, BY_STEPS_KEY, True, force_add=True)
-
-
-def fit_horizon_to_steps(cfg: DictConfig) -> None:
-    """Make a default horizon in `cfg.rate` span `steps`, if it can do without counting rounds."""
-    key = _find_default_horizon(cfg)
-    if key == "rate.shift":
-        cfg.rate.shift = cfg.steps
-    elif key not in (None, "rate.at"):
-        OmegaConf.update(cfg, key, OmegaConf.select(cfg, key))
-        if OmegaConf.select(cfg, DECAY_STEPS_KEY) is None:
-            OmegaConf.update(cfg, DECAY_STEPS_KEY, cfg.steps, force_add=True)
-
-
-def count_planned_rounds(cfg: DictConfig, steps_in: StepCounter) -> int:
-    """Return the rounds of a run whose rounds have known lengths, also with `stop_at_steps`."""
-    if not cfg.stop_at_steps:
-        return cfg.rounds
-    limit = cfg.steps if OmegaConf.is_interpolation(cfg, "rounds") else cfg.rounds
-    return bisect_left(range(limit), cfg.steps, key=steps_in)
-
-
-def has_default_interval(cfg: DictConfig) -> bool:
-    """Return whether nothing has replaced the default of `evaluate.every`."""
-    written: Any = OmegaConf.to_container(cfg.evaluate, resolve=False)
-    return "default_interval:" in str(written.get("every"))
-
-
-def _find_default_horizon(cfg: DictConfig) -> str | None:
-    """Return the key of a built-in schedule's horizon; None if it has none, or a stated one."""
-    if not isinstance(cfg.get("rate"), DictConfig):
-        return None
-    written = flatten({"rate": OmegaConf.to_container(cfg.rate, resolve=False)})
-    targets = [str(value) for key, value in written.items() if key.endswith("._target_")]
-    if not all(target.startswith("fedlocal.") for target in targets):
-        return None
-    for key, default in DEFAULT_HORIZONS.items():
-        # `compose` adds a prefix to the names of resolvers.
-        if str(written.get(key)).replace("${fedlocal.", "${") == str(default):
-            return key
-    return None

@@ -38,8 +38,40 @@ _KEYS_WITH_VALUE_ALIASES = ("before", "executor")
 _REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\\\{)|(?<=\{oc\.select:))[\w.]+")
 
 
+def respell_files_and_overrides(
+    cfg: DictConfig, files: Sequence[ConfigFile], overrides: Sequence[str]
+) -> list[str]:
+    """Respell the settings of the user's files in `cfg`, and return the respelled overrides.
+
+    Raises:
+        ValueError: One file, or the overrides, have a key in both spellings.
+    """
+    own = [file for file in files if ALIAS_PATTERN.search(file.own_text or "")]
+    if not own and not any(map(ALIAS_PATTERN.search, overrides)):
+        return [*overrides]
+    parsed = (one for one in map(parse_override, overrides) if not one.is_sweep_override())
+    typed = flatten({one.key_or_group: one.value() for one in parsed})
+    aliases = _SpellingTranslator(flatten_unresolved(cfg) | typed)
+    for file in own:
+        later = {key for one in files[files.index(file) + 1 :] for key in one.settings}
+        keys = aliases.resolve_keys([*file.settings])
+        for stored, (key, value) in zip(keys, file.settings.items(), strict=True):
+            if key.startswith(PER_STRATEGY):
+                continue
+            prefixes = accumulate(key.split("."), "{}.{}".format)
+            alias = next((one for one in prefixes if not stored.startswith(one)), "")
+            if alias and has_key(cfg, alias):
+                delete_key(cfg, alias)
+            new = aliases.resolve_value(stored, value)
+            if (stored, new) != (key, value) and stored not in later:
+                OmegaConf.update(cfg, stored, new, merge=False, force_add=True)
+    # This refuses a key in both spellings.
+    aliases.resolve_keys([*map(override_key, overrides)])
+    return [*map(aliases.resolve_override, overrides)]
+
+
 @dataclass(frozen=True)
-class SpellingTranslator:
+class _SpellingTranslator:
     """Translates American spellings in config keys and values to the British ones that runs store.
 
     For example, `strategy.optimizer` is an alias of `strategy.optimiser`.
@@ -49,11 +81,6 @@ class SpellingTranslator:
     """
 
     settings: Mapping[str, Any]
-
-    def resolve_overrides(self, overrides: Sequence[str]) -> list[str]:
-        """Return overrides in the stored spelling; raise ValueError for a key in both spellings."""
-        self.resolve_keys([*map(override_key, overrides)])
-        return [*map(self.resolve_override, overrides)]
 
     def resolve_override(self, override: str) -> str:
         """Return an override in the stored spelling."""
@@ -117,42 +144,11 @@ class SpellingTranslator:
         ]
         # Building the run reports a wrong path.
         with suppress(ValueError):
-            return (
-                locate_target(group, paths[-1]) if paths and is_builtin_target(paths[-1]) else None
-            )
+            if paths and is_builtin_target(paths[-1]):
+                return locate_target(group, paths[-1])
 
 
 def _respell_outside_braces(match: re.Match[str]) -> str:
     """Return the stored spelling of a word, unless braces show that it may be the user's name."""
     before = match.string[: match.start()]
     return match[0] if before.count("{") > before.count("}") else STORED_SPELLINGS[match[0]]
-
-
-def respell_files_and_overrides(
-    cfg: DictConfig, files: Sequence[ConfigFile], overrides: Sequence[str]
-) -> list[str]:
-    """Respell the settings of the user's files in `cfg`, and return the respelled overrides.
-
-    Raises:
-        ValueError: One file, or the overrides, have a key in both spellings.
-    """
-    own = [file for file in files if ALIAS_PATTERN.search(file.own_text or "")]
-    if not own and not any(map(ALIAS_PATTERN.search, overrides)):
-        return [*overrides]
-    parsed = (one for one in map(parse_override, overrides) if not one.is_sweep_override())
-    typed = flatten({one.key_or_group: one.value() for one in parsed})
-    aliases = SpellingTranslator(flatten_unresolved(cfg) | typed)
-    for file in own:
-        later = {key for one in files[files.index(file) + 1 :] for key in one.settings}
-        keys = aliases.resolve_keys([*file.settings])
-        for stored, (key, value) in zip(keys, file.settings.items(), strict=True):
-            if key.startswith(PER_STRATEGY):
-                continue
-            prefixes = accumulate(key.split("."), "{}.{}".format)
-            alias = next((one for one in prefixes if not stored.startswith(one)), "")
-            if alias and has_key(cfg, alias):
-                delete_key(cfg, alias)
-            new = aliases.resolve_value(stored, value)
-            if (stored, new) != (key, value) and stored not in later:
-                OmegaConf.update(cfg, stored, new, merge=False, force_add=True)
-    return aliases.resolve_overrides(overrides)

@@ -51,7 +51,7 @@ class ComposedConfig(NamedTuple):
 
     @property
     def is_resumed(self) -> bool:
-        """Whether `resume=` continues a stored run."""
+        """True if `resume=` continues a stored run."""
         return STORED_RUN_KEY in map(override_key, self.places)
 
 

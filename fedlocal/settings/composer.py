@@ -3,11 +3,6 @@
 Hydra merges the files of the chosen options. The values of the other overrides are applied here,
 with fedlocal's rules: settings per strategy, the partition of named clients, the keys of replaced
 options, the end of the run, and its published results.
-
-Keep the settings of an option or an experiment from what the user chose in its place.
-
-For example, `model=cnn model._target_=mine.small` loses `model.padding` unless `small` takes it,
-and `model=logistic` runs without an experiment's `model.hidden`.
 """
 
 import json
@@ -64,7 +59,7 @@ _RECIPE_GROUPS = ("dataset", "model", "partition", "augment", "period", "rate")
 
 
 class Notes(NamedTuple):
-    """What a composition passes on to its job, which may run in another process.
+    """The findings that a composition passes on to its job, which may run in another process.
 
     Attributes:
         warnings: The category of each warning, by its text.
@@ -182,16 +177,28 @@ def _compose_settings(
     with open_dict(cfg):
         cfg.pop(PER_STRATEGY, None)
     _record_overrides(cfg, respell_files_and_overrides(cfg, [], [*selected, *typed]))
-    mark_data_derived_settings(cfg, _list_stated_groups(draft))
+    # The keys that the command or a file sets, other than as a default.
+    stated = [*map(override_key, draft.applied)]
+    for file in draft.files:
+        is_default = file.path.partition("/")[0] in ("config", "dataset", "partition")
+        if file.own_text is not None or not is_default:
+            stated += [*file.settings, *file.choices]
+    mark_data_derived_settings(cfg, {re.split("[.@]", key)[0] for key in stated})
     dropped = [*draft.hidden, *(override_key(one) for one in draft.missing if one in recipe)]
-    replaced = drop_replaced_settings(cfg, draft.applied, draft.files)
+    replaced = _drop_replaced_settings(cfg, draft.applied, draft.files)
     _resolve_stop_at_steps(cfg, draft.files, [recipe, plain, typed])
     return draft, dict.fromkeys(dropped, True) | replaced
 
 
 def _merge_and_apply(files: OptionFiles, overrides: list[str], optional: Sequence[str]) -> _Draft:
     """Merge the chosen options, and apply the values. Nested keys of `optional` may be missing."""
-    choices = [one for one in overrides if _is_choice(files, one)]
+    choices = list[str]()
+    for line in overrides:
+        override = parse_override(line)
+        # Hydra's plugins register groups that have no folder.
+        is_group = "/" in override.key_or_group or files.is_group(override.key_or_group)
+        if is_group and not isinstance(override.value(), dict):
+            choices.append(line)
     try:
         merged = merge_files(files, choices)
     except ConfigCompositionException as error:
@@ -216,14 +223,6 @@ def _merge_and_apply(files: OptionFiles, overrides: list[str], optional: Sequenc
     check_group_values(cfg)
     applied = [line for line in respelled if line not in missing]
     return _Draft(cfg, merged.files, applied, [*missing.values()], merged.hidden)
-
-
-def _is_choice(files: OptionFiles, line: str) -> bool:
-    """Return whether an override chooses an option of a group, in contrast to setting a value."""
-    override = parse_override(line)
-    # Hydra's plugins register groups that have no folder.
-    is_group = "/" in override.key_or_group or files.is_group(override.key_or_group)
-    return is_group and not isinstance(override.value(), dict)
 
 
 def _record_overrides(cfg: DictConfig, overrides: Sequence[str]) -> None:
@@ -254,16 +253,6 @@ def _names_clients(draft: _Draft) -> bool:
     # The command line takes precedence over files.
     is_chosen = any("partition" in file.choices for file in draft.files if file.path != "config")
     return is_folder and ({"dataset", "dataset.path"} <= typed or not is_chosen)
-
-
-def _list_stated_groups(draft: _Draft) -> set[str]:
-    """Return the top-level keys that the command or a file sets, other than as a default."""
-    keys = [*map(override_key, draft.applied)]
-    for file in draft.files:
-        is_default = file.path.partition("/")[0] in ("config", "dataset", "partition")
-        if file.own_text is not None or not is_default:
-            keys += [*file.settings, *file.choices]
-    return {re.split("[.@]", key)[0] for key in keys}
 
 
 def _resolve_stop_at_steps(
@@ -315,18 +304,15 @@ def _list_warnings(draft: _Draft, files: OptionFiles, overrides: Sequence[str]) 
         )
 
 
-def drop_replaced_settings(
+def _drop_replaced_settings(
     cfg: DictConfig, overrides: Sequence[str], files: Sequence[ConfigFile]
 ) -> dict[str, bool]:
     """Remove the keys that a file has set for a replaced component, unless the new one takes them.
 
-    Of a recipe's keys, another option gets only those that its own file has. A key stays if an
-    override sets it, or if a setting refers to it.
-
-    Args:
-        cfg: The configuration of a run; changed in place.
-        overrides: The overrides that it was composed from.
-        files: Its files, in the order in which they were merged.
+    For example, `model=cnn model._target_=mine.small` loses `model.padding` unless `small` takes
+    it, and `model=logistic` runs without an experiment's `model.hidden`. Of a recipe's keys,
+    another option gets only those that its own file has. A key stays if an override sets it, or if
+    a setting refers to it.
 
     Returns:
         Such keys of experiments, each with whether a sweep must look for a similar key.

@@ -1,10 +1,8 @@
 """One-line configuration errors that say what was given, what is allowed, and the likely fix.
 
-An error in the user's code is reported with its file and line.
-
-The names that Flower, PFLlib and PyTorch give to settings, and fedlocal's keys for them.
-
-The hints for unknown keys come from this table, and so does the one in docs/start/coming-from.md.
+An error in the user's code is reported with its file and line. The hints for unknown keys come from
+`TERMS`, which has the names that Flower, PFLlib and PyTorch give to settings; so does the table in
+docs/start/coming-from.md.
 """
 
 import os
@@ -78,7 +76,15 @@ def _format_message(error: BaseException) -> str:
     if isinstance(error, MissingConfigException) and error.missing_cfg_file and error.options:
         return _explain_unknown_option(error.missing_cfg_file, list(error.options))
     if isinstance(error, OverrideParseException):
-        return _explain_malformed_override(error)
+        if str(error.override).endswith((".yaml", ".yml")) and "=" not in str(error.override):
+            setting = quote_argument("hydra.searchpath=[file://DIR]")
+            place = "DIR/experiment/NAME.yaml"
+            return f"save {error.override} as {place}, and give experiment=NAME {setting}"
+        example = quote_argument('key="a, b"')
+        return (
+            f"cannot read the override {error.override!r}; it must be key=value without spaces, and"
+            f" quotes protect special characters: {example}"
+        )
     for one in (error, cause):
         if isinstance(one, ConfigAttributeError | ConfigKeyError):
             return _explain_unknown_key(one)
@@ -110,7 +116,7 @@ def check_argument_syntax(arguments: Sequence[str]) -> None:
         name = key.lstrip("-")
         if name != key and name.partition(".")[0] in (*keys, *groups):
             raise ValueError(f"there is no flag {key}; write {name}={value or '...'}")
-        if key.startswith("--") and (hint := find_setting_hint(name)):
+        if key.startswith("--") and (hint := _find_setting_hint(name)):
             raise ValueError(f"there is no flag {key} ({hint})")
         if key in groups and key not in MULTI_OPTION_GROUPS and fullmatch(r"\[.+,.+]", value):
             raise ValueError(
@@ -182,19 +188,6 @@ def explain_missing_multirun(override: str) -> str:
     return f"{line}, or write '{key}=[{value}]' for a list{text}"
 
 
-def _explain_malformed_override(error: OverrideParseException) -> str:
-    """Return the error message for a command-line override that Hydra cannot parse."""
-    if str(error.override).endswith((".yaml", ".yml")) and "=" not in str(error.override):
-        setting = quote_argument("hydra.searchpath=[file://DIR]")
-        place = "DIR/experiment/NAME.yaml"
-        return f"save {error.override} as {place}, and give experiment=NAME {setting}"
-    example = quote_argument('key="a, b"')
-    return (
-        f"cannot read the override {error.override!r}; it must be key=value without spaces, and"
-        f" quotes protect special characters: {example}"
-    )
-
-
 def prefix_error_with_config_group(error: Exception, message: str) -> str:
     """Return the error `message`, prefixed by the config group that failed, as "model: ...".
 
@@ -219,7 +212,7 @@ def _explain_unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
     suggestion = suggest_key(
         parent, group_key, str(error.key), [*dict.fromkeys([*known, *optional])]
     )
-    if not group_key and find_setting_hint(str(error.key)):
+    if not group_key and _find_setting_hint(str(error.key)):
         return f"there is no key {error.full_key}{suggestion}"
     return (
         f"there is no key {error.full_key}{suggestion};"
@@ -241,7 +234,7 @@ def suggest_key(group: Any, group_key: str, key: str, valid_keys: Sequence[str])
     # The keys of a user's class, or of a dataset, may mean something else.
     has_usual_meaning = group_key in ("", "strategy") or key in NAMES_IN_GROUPS.get(group_key, ())
     is_builtin = is_builtin_target(content.get("_target_", "fedlocal."))
-    hint = find_setting_hint(key) if has_usual_meaning and is_builtin else ""
+    hint = _find_setting_hint(key) if has_usual_meaning and is_builtin else ""
     return format_suggestions(matches) or (f" ({hint})" if hint else did_you_mean(key, valid_keys))
 
 
@@ -380,10 +373,10 @@ NAMES_IN_GROUPS = {
 }
 
 
-def find_setting_hint(name: str) -> str:
+def _find_setting_hint(name: str) -> str:
     """Return a hint with fedlocal's equivalent of another library's setting; "" if unknown.
 
-    >>> find_setting_hint("num-server-rounds")
+    >>> _find_setting_hint("num-server-rounds")
     'communication rounds: write for example rounds=200'
     """
     usual = name.lower().replace("-", "_")

@@ -1,11 +1,8 @@
 """Add fedlocal's files and resolvers to Hydra, whose state is global.
 
 No import adds them. The command adds them to its process; other code borrows Hydra while it
-composes, because its caller may be another Hydra application.
-
-OmegaConf resolvers for arithmetic and computed defaults.
-
-For example `${div:2,${add:${K},2}}`.
+composes, because its caller may be another Hydra application. The resolvers do arithmetic and
+compute defaults, as in `${div:2,${add:${K},2}}`.
 """
 
 import re
@@ -83,16 +80,16 @@ def imitate_job(cfg: DictConfig) -> Iterator[None]:
         hydra.cfg = previous
 
 
-def format_folder_suffix(name: str | None) -> str:
+def _format_folder_suffix(name: str | None) -> str:
     """Return a run's name as a safe suffix for its folder name; "" if the run has no name.
 
-    >>> format_folder_suffix("FedBN, 5 steps")
+    >>> _format_folder_suffix("FedBN, 5 steps")
     '-FedBN_5_steps'
     """
     return f"-{SPECIAL_CHARACTERS.sub('_', str(name))[:MAX_NAME_LENGTH]}" if name else ""
 
 
-def choose_default_goal_metric(
+def _choose_default_goal_metric(
     personal: Sequence[str] | None, buffers: str, clients: bool | None
 ) -> str | None:
     """Return `goal.metric` for `model.personal`, `model.buffers` and `evaluate.clients`.
@@ -112,7 +109,7 @@ def _divide_exactly(a: float, b: float) -> Fraction:
     return Fraction(str(a)) / (Fraction(str(b)) or 1)
 
 
-def format_group_options() -> str:
+def _format_group_options() -> str:
     """Return a line for each group with its options, for `--help`; experiments have a page."""
     options = dict[str, list[str]]()
     for group, _, name in (path.partition("/") for path in list_installed_files()):
@@ -131,9 +128,9 @@ RESOLVERS: dict[str, Callable[..., Any]] = {
     # A size of images that the run of the initial weights may replace.
     "default_size": lambda size: size,
     "floor_div": lambda a, b: floor(_divide_exactly(a, b)),
-    "goal_metric": choose_default_goal_metric,
-    "group_options": format_group_options,
-    "as_ending": format_folder_suffix,
+    "goal_metric": _choose_default_goal_metric,
+    "group_options": _format_group_options,
+    "as_ending": _format_folder_suffix,
     "search_direction": choose_search_direction,
     # Hydra must not overwrite its records of a run that exists.
     "records_folder": lambda run: None if Path(run, ORIGIN).exists() else HYDRA_RECORDS,
@@ -163,17 +160,13 @@ def qualify_resolvers(cfg: DictConfig) -> None:
     >>> cfg, cfg.a[0].b
     ({'a': [{'b': '${fedlocal.div:1,${fedlocal.add:1,3}}'}]}, 0.25)
     """
+
+    def qualify(node: DictConfig | ListConfig, written: Any) -> None:
+        for key, value in written.items() if isinstance(written, dict) else enumerate(written):
+            if isinstance(value, dict | list):
+                qualify(node[key], value)
+            elif isinstance(value, str) and _CALL.search(value):
+                node[key] = _CALL.sub(rf"\1{_NAMESPACE}", value)
+
     register_resolvers(_NAMESPACE)
-    _qualify_resolvers_in_node(cfg, OmegaConf.to_container(cfg, resolve=False))
-
-
-def _qualify_resolvers_in_node(node: DictConfig | ListConfig, unresolved: Any) -> None:
-    """Prefix the resolver calls in a node with "fedlocal.", recursively and in place.
-
-    `unresolved` is the node as plain containers.
-    """
-    for key, value in unresolved.items() if isinstance(unresolved, dict) else enumerate(unresolved):
-        if isinstance(value, dict | list):
-            _qualify_resolvers_in_node(node[key], value)
-        elif isinstance(value, str) and _CALL.search(value):
-            node[key] = _CALL.sub(rf"\1{_NAMESPACE}", value)
+    qualify(cfg, OmegaConf.to_container(cfg, resolve=False))

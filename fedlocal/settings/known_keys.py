@@ -1,9 +1,7 @@
 """The keys and groups of a configuration, and their roles in a resume, a report and a stack.
 
-What each setting means for a resume, a report and a stack of jobs.
-
-A key without an entry must stay the same at a resume, belongs to the method in a report, and may
-differ in a stack.
+conf/config.yaml has most of them; the optional keys are in no file. A key without a role must stay
+the same at a resume, belongs to the method in a report, and may differ in a stack.
 """
 
 import re
@@ -56,6 +54,7 @@ OPTIONAL_KEYS = {
 
 BY_STEPS_KEY = "rate.by_steps"
 DECAY_STEPS_KEY = "rate.decay_steps"
+# The defaults of conf/rate that say how long a schedule is.
 DEFAULT_HORIZONS = {
     "rate.rounds": "${rounds}",
     "rate.rate.rounds": "${rounds}",

@@ -59,18 +59,14 @@ class ConfigFile(NamedTuple):
 
     @property
     def is_recipe(self) -> bool:
-        """Whether the file reproduces a paper."""
+        """True if the file reproduces a paper."""
         return f"{PUBLISHED}.recipe" in self.settings
 
     @property
-    def is_dotted(self) -> bool:
-        """Whether it stands for `group=module.Name`."""
-        return parse_import_path(*self.path.partition("/")[::2]) is not None
-
-    @property
     def is_builtin_option(self) -> bool:
-        """Whether the file is fedlocal's option of a component, such as "model/cnn"."""
-        is_option = "/" in self.path and not (self.is_experiment or self.is_dotted)
+        """True if the file is fedlocal's option of a component, such as "model/cnn"."""
+        is_dotted = parse_import_path(*self.path.partition("/")[::2]) is not None
+        is_option = "/" in self.path and not (self.is_experiment or is_dotted)
         return is_option and self.own_text is None
 
 

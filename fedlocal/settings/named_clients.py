@@ -104,7 +104,12 @@ def fill_data_derived_settings(
         # The examples of a group stay together.
         most = len(dataset.x_train) if dataset.ties is None else dataset.ties.count
         cfg.K = count or _count_distinct_client_ids(dataset) or min(DEFAULT_CLIENT_COUNT, most)
-    default_split = _format_partition_overrides(cfg)
+
+    def format_split() -> dict[str, str]:
+        scheme = str(OmegaConf.select(cfg, "partition._target_")).rpartition(".")[2]
+        return {"partition": f"partition={scheme}", "K": f"K={cfg.K}"}
+
+    default_split = format_split()
     if not count:
         return ""
     # Another scheme may be unable to fill as many clients as the data name.
@@ -113,15 +118,9 @@ def fill_data_derived_settings(
         cfg.K = count
     if "partition" in unset_keys and count >= cfg.K:
         use_natural_partition(cfg)
-    if (split := _format_partition_overrides(cfg)) == default_split:
+    if (split := format_split()) == default_split:
         return ""
     return f"the client ids of the data chose {' '.join(split[key] for key in unset_keys)}"
-
-
-def _format_partition_overrides(cfg: DictConfig) -> dict[str, str]:
-    """Return the partition and client count as overrides: {"partition": ..., "K": "K=8"}."""
-    scheme = str(OmegaConf.select(cfg, "partition._target_")).rpartition(".")[2]
-    return {"partition": f"partition={scheme}", "K": f"K={cfg.K}"}
 
 
 def has_natural_partition(cfg: DictConfig) -> bool:

@@ -1,8 +1,7 @@
 """The YAML files that Hydra composes: the user's, those that a sweep has stored, and fedlocal's.
 
-The copy of fedlocal's conf/ from which a sweep composes its jobs, also after an upgrade.
-
-An override of Hydra names the copy, so it reaches the jobs of every sweeper and launcher.
+A sweep composes its jobs from its own copy of conf/, also after an upgrade. An override of Hydra
+names the copy, so it reaches the jobs of every sweeper and launcher.
 """
 
 import io
@@ -139,7 +138,7 @@ class OptionSource(ConfigSource):
         path = config_path.removesuffix(".yaml")
         own = self.files.read_own(path)
         text = (self.files.read_builtin(path) if own is None else own) or ""
-        config = parse_yaml(text, str(self.files.find_own(path) or f"{path}.yaml"))
+        config = pickle.loads(_parse_yaml(text, str(self.files.find_own(path) or f"{path}.yaml")))
         if self.files.hidden and path.startswith("experiment/") and "defaults" in config:
             entries: Any = OmegaConf.to_container(config.defaults)
             config.defaults = [x for x in entries if format_choice_key(x) not in self.files.hidden]
@@ -150,18 +149,14 @@ class OptionSource(ConfigSource):
         return ConfigResult(provider, self.full_path(), config, {"package": package})
 
 
-def parse_yaml(text: str, file_name: str) -> Any:
-    """Return the content of a config file.
+@lru_cache(1024)
+def _parse_yaml(text: str, file_name: str) -> bytes:
+    """Return the content of a config file, pickled so that each caller gets its own copy.
 
     Raises:
         ValueError: It is nested too deeply.
         yaml.YAMLError: The text is not valid YAML.
     """
-    return pickle.loads(_parse_yaml(text, file_name))
-
-
-@lru_cache(1024)
-def _parse_yaml(text: str, file_name: str) -> bytes:
     stream = io.StringIO(text)
     # YAML's errors quote it.
     stream.name = file_name
@@ -243,22 +238,16 @@ def _compare_with_installed(snapshot: bytes, path: Path) -> Texts:
         present = read_installed_file(name) if name in list_installed_files() else ""
         if text == present:
             continue
-        stored, installed = (OmegaConf.to_container(parse_yaml(x, name)) for x in (text, present))
+        stored: Any = OmegaConf.to_container(pickle.loads(_parse_yaml(text, name)))
+        installed: Any = OmegaConf.to_container(pickle.loads(_parse_yaml(present, name)))
         if name == "config":
-            stored = _merge_primary_config(stored, installed)
+            # The stored values and choices win. The keys and groups that the copy lacks, and the
+            # whole section `hydra`, come from the installed file.
+            chosen = {(*one,): one for one in stored["defaults"] if isinstance(one, dict)}
+            defaults = [chosen.get((*one,), one) for one in installed["defaults"]]
+            merged: Any = OmegaConf.to_container(OmegaConf.merge(installed, stored))
+            stored = merged | {"defaults": defaults, "hydra": installed["hydra"]}
             text = OmegaConf.to_yaml(stored)
         if stored != installed:
             changed[name] = text
     return tuple(changed.items())
-
-
-def _merge_primary_config(saved_config: Any, installed_config: Any) -> Any:
-    """Merge a sweep's saved config.yaml over the installed one, both given as plain dicts.
-
-    The saved values and group choices win. The keys and groups that it lacks, and the whole section
-    `hydra`, come from the installed file.
-    """
-    chosen = {(*one,): one for one in saved_config["defaults"] if isinstance(one, dict)}
-    defaults = [chosen.get((*one,), one) for one in installed_config["defaults"]]
-    merged: Any = OmegaConf.to_container(OmegaConf.merge(installed_config, saved_config))
-    return merged | {"defaults": defaults, "hydra": installed_config["hydra"]}

@@ -1,4 +1,7 @@
-"""Read and write overrides such as `lr=0.1`, and apply their values to a configuration."""
+"""Read and write overrides such as `lr=0.1`, and apply their values to a configuration.
+
+A clock's values may have units, such as 20Mbit and 20ms, which are converted to plain numbers.
+"""
 
 import json
 import re
@@ -46,6 +49,7 @@ MAX_ALIASED = 10_000_000
 _FRAMES = 30
 _QUOTED = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|\\.""")
 
+# The keys of a clock whose values may have units.
 PARSERS: dict[str, Callable[[str], Numbers]] = {
     "clock.seconds_per_step": parse_seconds,
     "clock.seconds_per_example": parse_seconds,
@@ -82,8 +86,12 @@ def drop_transient_overrides(overrides: Sequence[str]) -> list[str]:
 
 @lru_cache(4096)
 def parse_override(override: str) -> Override:
-    """Parse an override with Hydra's grammar."""
-    check_override_depth(override)
+    """Parse an override with Hydra's grammar; raise ValueError if it is nested too deeply."""
+    key, _, value = override.partition("=")
+    depth = 0
+    for bracket in re.findall(r"[][{}()]", _QUOTED.sub("", value)):
+        depth += 1 if bracket in "[{(" else -1
+        _ensure_recursion_limit(depth, f"the value of {key[:80]}")
     return OverridesParser.create().parse_overrides([override])[0]
 
 
@@ -216,15 +224,6 @@ def flatten_unresolved(cfg: DictConfig) -> dict[str, Any]:
     """Return the unresolved settings by dotted key, without those of Hydra."""
     written: Any = OmegaConf.to_container(cfg, resolve=False)
     return flatten({key: value for key, value in written.items() if key != "hydra"})
-
-
-def check_override_depth(override: str) -> None:
-    """Raise ValueError if the brackets of an override are nested beyond `MAX_DEPTH`."""
-    key, _, value = override.partition("=")
-    depth = 0
-    for bracket in re.findall(r"[][{}()]", _QUOTED.sub("", value)):
-        depth += 1 if bracket in "[{(" else -1
-        _ensure_recursion_limit(depth, f"the value of {key[:80]}")
 
 
 def check_yaml_depth(stream: TextIO) -> None:

@@ -56,10 +56,15 @@ def parse_strategy_setting(override: str) -> StrategySetting | None:
     >>> parse_strategy_setting("+per_strategy.fedprox.strategy.mu=0.01")
     StrategySetting(strategy='fedprox', key='strategy.mu', value='0.01')
     """
-    found = _OVERRIDE.fullmatch(override)
-    return (
-        StrategySetting(*_split_strategy_and_key(found[1], found[2]), found[3]) if found else None
-    )
+    if (found := _OVERRIDE.fullmatch(override)) is None:
+        return None
+    return StrategySetting(*_split_strategy_and_key(found[1], found[2]), found[3])
+
+
+def get_setting_key(override: str) -> str:
+    """Return the key that an override sets, also if it does so for one strategy."""
+    setting = parse_strategy_setting(override)
+    return to_stored_spelling(setting.key if setting else override_key(override))
 
 
 def _split_strategy_and_key(first: str, rest: str) -> tuple[str, str]:
@@ -75,11 +80,8 @@ def _split_strategy_and_key(first: str, rest: str) -> tuple[str, str]:
     parts = rest.split(".")
     known = {name for names in read_top_level_names() for name in names}
     start = next((at for at, part in enumerate(parts) if part in known), 0)
-    if (
-        start
-        and f"strategy/{first}" in list_installed_files()
-        and not parts[start - 1][:1].isupper()
-    ):
+    is_builtin = f"strategy/{first}" in list_installed_files()
+    if start and is_builtin and not parts[start - 1][:1].isupper():
         return first, rest
     return ".".join([first, *parts[:start]]), ".".join(parts[start:])
 
@@ -112,15 +114,12 @@ def collect_strategy_settings(
     settings = list[StrategySetting]()
     for name, values in block.items():
         for path, value in flatten(values).items():
-            one = StrategySetting(
-                *_split_strategy_and_key(name, path), format_override_value(value)
-            )
-            if (key := to_stored_spelling(one.key)) not in keys and (
-                one.strategy,
-                key,
-            ) not in taken:
-                settings.append(one)
-    for one in (settings := settings + typed):
+            strategy, key = _split_strategy_and_key(name, path)
+            stored = to_stored_spelling(key)
+            if stored not in keys and (strategy, stored) not in taken:
+                settings.append(StrategySetting(strategy, key, format_override_value(value)))
+    settings += typed
+    for one in settings:
         if one.strategy not in strategies and not DOTTED_NAME.fullmatch(one.strategy):
             near = did_you_mean(one.strategy, strategies)
             raise ValueError(f"{one.override}: there is no strategy={one.strategy}{near}")
@@ -157,9 +156,3 @@ def select_own_overrides(job: Sequence[str]) -> list[str]:
 def describe_unused_setting(setting: StrategySetting) -> str:
     """Return the warning about a `per_strategy` override whose strategy does not run."""
     return f"{setting.override} has no effect, because no run has strategy={setting.strategy}"
-
-
-def get_setting_key(override: str) -> str:
-    """Return the key that an override sets, also if it does so for one strategy."""
-    setting = parse_strategy_setting(override)
-    return to_stored_spelling(setting.key if setting else override_key(override))

@@ -79,7 +79,23 @@ def choose_search_metric(
     elif is_budget and sim.keep_best:
         metric = sim.keep_best
     else:
-        metric = _choose_default_metric(sim, "checkpoint.best" if is_budget else "goal.metric")
+        # It imports torch, and every command imports this file.
+        from fedlocal.methods.simulation import get_scoring_settings
+
+        key = "checkpoint.best" if is_budget else "goal.metric"
+        try:
+            column = choose_selection_column(
+                "a search",
+                sim.goal.column if sim.goal.column.startswith("client_") else Goal().column,
+                has_validation=sim.validation is not None,
+                has_classes=get_scoring_settings(sim).has_classes,
+            )
+        except ValueError as error:
+            raise ConfigError(str(error).replace("goal.metric", key)) from error
+        if column != VALIDATION_ACCURACY:
+            # The sweeper has chosen its direction before any data were read.
+            raise ConfigError(f"a search has no accuracy to maximize here; state {key}={column}")
+        metric = KeepBest(column, "max")
     has_budget = sim.account is not None and sim.account.budget is not None
     if has_budget and public_sets is not None:
         if metric.column.partition("_")[0] not in public_sets:
@@ -89,25 +105,6 @@ def choose_search_metric(
                 " with privacy.seed"
             )
     return metric
-
-
-def _choose_default_metric(sim: AnySimulation, key: str) -> KeepBest:
-    # Every command imports this file, and it imports torch.
-    from fedlocal.methods.simulation import get_scoring_settings
-
-    try:
-        column = choose_selection_column(
-            "a search",
-            sim.goal.column if sim.goal.column.startswith("client_") else Goal().column,
-            has_validation=sim.validation is not None,
-            has_classes=get_scoring_settings(sim).has_classes,
-        )
-    except ValueError as error:
-        raise ConfigError(str(error).replace("goal.metric", key)) from error
-    if column != VALIDATION_ACCURACY:
-        # The sweeper has chosen its direction before any data were read.
-        raise ConfigError(f"a search has no accuracy to maximize here; state {key}={column}")
-    return KeepBest(column, "max")
 
 
 def read_search_value(folder: Path, history: list[Any], metric: KeepBest) -> float | None:

@@ -29,6 +29,73 @@ MAX_LISTED_NAMES = 8
 _IMPORT_WARNINGS: dict[str, dict[str, str]] = {}
 
 
+def instantiate_group(name: str, group: Any, **options: Any) -> Any:
+    """Call Hydra's `instantiate(group, **options)` on the config node `group`.
+
+    If instantiation fails, the node's `name`, such as "model", is added to the exception as a note.
+    """
+    packages = ("strategies", "partitions")
+    if isinstance(group, DictConfig) and any(map(find_shadowing_module, packages)):
+        group = qualify_targets(OmegaConf.to_container(group, resolve=True))
+    try:
+        return instantiate(group, **options)
+    except InstantiationException as error:
+        error.add_note(name)
+        raise
+
+
+def instantiate_optional(cfg: DictConfig, group: str) -> Any:
+    """Instantiate a group with plain lists and dicts; return None if no option is chosen."""
+    return instantiate_group(group, cfg.get(group), _convert_="all")
+
+
+def build_callable(group_key: str, settings: Any) -> Any:
+    """Return a `_target_` function with its keywords bound, or an instance of a class.
+
+    Raises:
+        ValueError: The class cannot be made from its keywords.
+    """
+    make = instantiate_group(group_key, settings, _convert_="all", _partial_=True)
+    if not isinstance(locate_target(group_key, settings._target_), type):
+        return make
+    try:
+        return make()
+    except TypeError as error:
+        raise ValueError(
+            f"{group_key}._target_={settings._target_} cannot be instantiated: {error}"
+        ) from error
+
+
+def build_entries(cfg: DictConfig, group: str) -> dict[str, Any]:
+    """Return the entries of a group such as `callbacks`: bound functions, or instances of classes.
+
+    Raises:
+        ValueError: The group is no mapping, or an entry cannot be instantiated.
+    """
+    entries = cfg.get(group) or {}
+    if not isinstance(entries, Mapping):
+        raise ValueError(f"{group} must have named entries, as in +{group}.NAME._target_=mine.Name")
+    for name, part in entries.items():
+        if not isinstance(part, DictConfig) or "_target_" not in part:
+            raise ValueError(
+                f"{group}.{name}={part} has no _target_; give +{group}.{name}._target_=FILE.NAME"
+            )
+    return {str(name): build_callable(f"{group}.{name}", part) for name, part in entries.items()}
+
+
+def build_metrics(cfg: DictConfig) -> dict[str, Any]:
+    """Return `build_entries` for the metrics."""
+    # It imports torch, which help and completion do not need.
+    from fedlocal.rounds.evaluations.extra_metrics import ModelMetric
+
+    metrics = build_entries(cfg, "metrics")
+    for name, metric in metrics.items():
+        # Binding its keywords has made a decorated function a plain one.
+        if isinstance(target := getattr(metric, "func", None), ModelMetric):
+            metrics[name] = ModelMetric(metric, target.higher_is_better)
+    return metrics
+
+
 def locate_target(group_key: str, path: str, key: str = "_target_") -> Any:
     """Import and return the function or class that a dotted path in the configuration names.
 
@@ -60,17 +127,6 @@ def locate_target(group_key: str, path: str, key: str = "_target_") -> Any:
     return target
 
 
-def list_targets(settings: Any) -> Iterator[str]:
-    """Yield every `_target_` in nested mappings and lists."""
-    if isinstance(settings, Mapping):
-        if isinstance(target := settings.get("_target_"), str):
-            yield qualify_target(target)
-        settings = [*settings.values()]
-    if isinstance(settings, list):
-        for part in settings:
-            yield from list_targets(part)
-
-
 def _import_target_module(setting: str, module: str) -> ModuleType:
     """Import a module; on failure raise a ValueError that quotes the setting `setting`."""
     package = module.partition(".")[0]
@@ -79,7 +135,10 @@ def _import_target_module(setting: str, module: str) -> ModuleType:
     )
     try:
         with nullcontext() if is_builtin or module in sys.modules else track_imports(module):
-            return _import_and_record_warnings(module)
+            with collect_warnings() as collected:
+                if module not in sys.modules:
+                    _IMPORT_WARNINGS[module] = collected.messages
+                return import_module(module)
     except Exception as error:
         reason = describe_user_code_error(error) or str(error).partition("\n")[0]
         if restore_outdated_modules(module):
@@ -104,14 +163,6 @@ def _import_target_module(setting: str, module: str) -> ModuleType:
         raise ValueError(f"{setting} cannot be imported: {reason}") from error
 
 
-def _import_and_record_warnings(module: str) -> ModuleType:
-    """Import a module, and remember its import warnings for later jobs that use it."""
-    with collect_warnings() as collected:
-        if module not in sys.modules:
-            _IMPORT_WARNINGS[module] = collected.messages
-        return import_module(module)
-
-
 def _explain_missing_name(owner: Any, name: str) -> str:
     """Return the error message for an attribute `name` that the module or class `owner` lacks.
 
@@ -128,72 +179,12 @@ def _explain_missing_name(owner: Any, name: str) -> str:
     return f"{owner_name}{file} has no {name}{did_you_mean(name, defined)}{listing}"
 
 
-def build_callable(group_key: str, settings: Any) -> Any:
-    """Return a `_target_` function with its keywords bound, or an instance of a class.
-
-    Args:
-        group_key: Dotted key of the config group, for error messages.
-        settings: The group's `_target_` and keyword arguments.
-
-    Raises:
-        ValueError: The class cannot be made from its keywords.
-    """
-    make = instantiate_group(group_key, settings, _convert_="all", _partial_=True)
-    if not isinstance(locate_target(group_key, settings._target_), type):
-        return make
-    try:
-        return make()
-    except TypeError as error:
-        raise ValueError(
-            f"{group_key}._target_={settings._target_} cannot be instantiated: {error}"
-        ) from error
-
-
-def instantiate_group(name: str, group: Any, **options: Any) -> Any:
-    """Call Hydra's `instantiate(group, **options)` on the config node `group`.
-
-    If instantiation fails, the node's `name`, such as "model", is added to the exception as a note.
-    """
-    packages = ("strategies", "partitions")
-    if isinstance(group, DictConfig) and any(map(find_shadowing_module, packages)):
-        group = qualify_targets(OmegaConf.to_container(group, resolve=True))
-    try:
-        return instantiate(group, **options)
-    except InstantiationException as error:
-        error.add_note(name)
-        raise
-
-
-def instantiate_optional(cfg: DictConfig, group: str) -> Any:
-    """Instantiate a group with plain lists and dicts; return None if no option is chosen."""
-    return instantiate_group(group, cfg.get(group), _convert_="all")
-
-
-def build_metrics(cfg: DictConfig) -> dict[str, Any]:
-    """Return `build_entries` for the metrics."""
-    # It imports torch, which help and completion do not need.
-    from fedlocal.rounds.evaluations.extra_metrics import ModelMetric
-
-    metrics = build_entries(cfg, "metrics")
-    for name, metric in metrics.items():
-        # Binding its keywords has made a decorated function a plain one.
-        if isinstance(target := getattr(metric, "func", None), ModelMetric):
-            metrics[name] = ModelMetric(metric, target.higher_is_better)
-    return metrics
-
-
-def build_entries(cfg: DictConfig, group: str) -> dict[str, Any]:
-    """Return the entries of a group such as `callbacks`: bound functions, or instances of classes.
-
-    Raises:
-        ValueError: The group is no mapping, or an entry cannot be instantiated.
-    """
-    entries = cfg.get(group) or {}
-    if not isinstance(entries, Mapping):
-        raise ValueError(f"{group} must have named entries, as in +{group}.NAME._target_=mine.Name")
-    for name, part in entries.items():
-        if not isinstance(part, DictConfig) or "_target_" not in part:
-            raise ValueError(
-                f"{group}.{name}={part} has no _target_; give +{group}.{name}._target_=FILE.NAME"
-            )
-    return {str(name): build_callable(f"{group}.{name}", part) for name, part in entries.items()}
+def list_targets(settings: Any) -> Iterator[str]:
+    """Yield every `_target_` in nested mappings and lists."""
+    if isinstance(settings, Mapping):
+        if isinstance(target := settings.get("_target_"), str):
+            yield qualify_target(target)
+        settings = [*settings.values()]
+    if isinstance(settings, list):
+        for part in settings:
+            yield from list_targets(part)

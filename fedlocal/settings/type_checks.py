@@ -210,29 +210,23 @@ def _read_hints(target: Any) -> dict[str, Any]:
 
 def _check_type(key: str, value: Any, hint: Any) -> None:
     """Raise ValueError, naming the key and the allowed types, if a value does not fit a hint."""
-    if not _matches_type_hint(value, hint):
-        words = dict.fromkeys(_describe_type(kind) for kind in _list_allowed_types(hint))
-        allowed = " or ".join(word for word in words if word) or "another kind of value"
-        raise ValueError(
-            f"{key} must be {allowed}, got {value!r}{_suggest_list_syntax(key, value, hint)}"
-        )
-
-
-def _suggest_list_syntax(key: str, value: Any, hint: Any) -> str:
-    """Return an error message suffix that shows how to write `value` as a list of strings.
-
-    An example is "; for example model.frozen=[head]". Returns "" if the type `hint` of the config
-    key allows no such list.
-    """
-    if not any(_get_item_type(kind) in (str, Any) for kind in _list_allowed_types(hint)):
-        return ""
-    items = value if isinstance(value, Sequence) and not isinstance(value, str) else [value]
-    if not items or not all(isinstance(each, str | int | float) for each in items):
-        return f"; for example {key}=[head]"
-    if all(isinstance(each, str) for each in items):
-        return f"; for example {key}=[{','.join(items)}]"
-    quoted = ",".join(f'"{each}"' for each in items)
-    return f"; quote numbers: '{key}=[{quoted}]'"
+    if _matches_type_hint(value, hint):
+        return
+    kinds = _list_allowed_types(hint)
+    words = dict.fromkeys(_describe_type(kind) for kind in kinds)
+    allowed = " or ".join(word for word in words if word) or "another kind of value"
+    message = f"{key} must be {allowed}, got {value!r}"
+    if any(_get_item_type(kind) in (str, Any) for kind in kinds):
+        # Show how to write the value as a list of strings.
+        items = value if isinstance(value, Sequence) and not isinstance(value, str) else [value]
+        if not items or not all(isinstance(each, str | int | float) for each in items):
+            message += f"; for example {key}=[head]"
+        elif all(isinstance(each, str) for each in items):
+            message += f"; for example {key}=[{','.join(items)}]"
+        else:
+            quoted = ",".join(f'"{each}"' for each in items)
+            message += f"; quote numbers: '{key}=[{quoted}]'"
+    raise ValueError(message)
 
 
 def _describe_type(type_hint: Any) -> str:

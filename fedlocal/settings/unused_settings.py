@@ -1,6 +1,7 @@
 """Find the settings that have no effect, and explain the usual mistakes in config files.
 
-For example `lr` with `strategy=diloco`, whose learning rate is `strategy.lr`.
+The strategy or another setting may supersede a setting: `lr` has no effect with `strategy=diloco`,
+whose learning rate is `strategy.lr`. A file may also have keys that nothing reads.
 """
 
 import re
@@ -147,7 +148,17 @@ def warn_of_unread_settings(
             advice = "; add period=constant" if (key, option) == ("H", "epochs") else ""
             log.warning("%s=%s has no effect with %s=%s%s", key, value, group, option, advice)
     for key in sorted(overridden):
-        _warn_of_inactive_setting(cfg, key)
+        group, _, name = key.rpartition(".")
+        target = OmegaConf.select(cfg, f"{group}._target_") if group else None
+        if name not in (rules := CONDITIONAL_SETTINGS.get(str(target), {})):
+            continue
+        other, values = rules[name]
+        if (other_value := OmegaConf.select(cfg, f"{group}.{other}")) not in values:
+            log.warning(
+                "%s=%s has no effect with %s.%s=%s; it applies only to %s", key,
+                OmegaConf.select(cfg, key), group, AMERICAN_SPELLINGS.get(other, other),
+                other_value, " and ".join(values),
+            )  # fmt: skip
     if OmegaConf.select(cfg, "inner._target_") == SGD_TARGET and "betas" in cfg.strategy:
         for key in sorted(overridden.intersection(ADAMW_KEYS)):
             log.warning("%s=%s has no effect with inner=sgd", key, OmegaConf.select(cfg, key))
@@ -156,24 +167,6 @@ def warn_of_unread_settings(
         decayed = OmegaConf.select(cfg, "inner.decayed")
         if hidden and decayed not in (None, hidden):
             log.warning("strategy.decayed=%s has no effect with inner.decayed=%s", hidden, decayed)
-
-
-def _warn_of_inactive_setting(cfg: DictConfig, key: str) -> None:
-    """Warn if the dotted `key` has no effect because of the value of a sibling setting.
-
-    For example, FedOpt's `strategy.beta2` matters only if its optimizer is Adam or Yogi.
-    """
-    group, _, name = key.rpartition(".")
-    target = OmegaConf.select(cfg, f"{group}._target_") if group else None
-    if name not in (rules := CONDITIONAL_SETTINGS.get(str(target), {})):
-        return
-    other, values = rules[name]
-    if (other_value := OmegaConf.select(cfg, f"{group}.{other}")) not in values:
-        log.warning(
-            "%s=%s has no effect with %s.%s=%s; it applies only to %s", key,
-            OmegaConf.select(cfg, key), group, AMERICAN_SPELLINGS.get(other, other), other_value,
-            " and ".join(values),
-        )  # fmt: skip
 
 
 def find_effective_settings(cfg: DictConfig) -> dict[str, Any]:
@@ -231,18 +224,6 @@ def check_group_values(cfg: DictConfig) -> None:
             )
 
 
-def explain_unread_key(cfg: DictConfig, key: str) -> str:
-    """Return why a top-level key from a file has no effect, if it is dotted or has "="; or ""."""
-    if "=" in key:
-        return f'"{key}" in a file has no effect; write each setting as "KEY: VALUE"'
-    if "." not in key or not (_is_section(key.partition(".")[0]) or key.startswith("hydra.")):
-        return ""
-    value = format_override_value(_to_plain(cfg)[key])
-    lines = [f"{'  ' * depth}{name}:" for depth, name in enumerate(key.split("."))]
-    quoted = ", ".join(f'"{line}"' for line in (*lines[:-1], f"{lines[-1]} {value}"))
-    return f'"{key}: {value}" in a file has no effect; write the lines {quoted}'
-
-
 def check_dotted_keys(cfg: DictConfig, accepted: Collection[str]) -> None:
     """Raise ValueError if a file's dotted key, such as `partition.alpha`, would be ignored.
 
@@ -253,11 +234,7 @@ def check_dotted_keys(cfg: DictConfig, accepted: Collection[str]) -> None:
         if not name or key in accepted or not _is_section(group):
             continue
         if OmegaConf.select(cfg, key, throw_on_resolution_failure=False) != value:
-            raise ValueError(explain_unread_key(cfg, key))
-
-
-def _to_plain(value: Any) -> Any:
-    return OmegaConf.to_container(value) if OmegaConf.is_config(value) else value
+            raise ValueError(_explain_unread_key(cfg, key))
 
 
 def check_top_level_keys(cfg: DictConfig) -> None:
@@ -271,7 +248,7 @@ def check_top_level_keys(cfg: DictConfig) -> None:
     text = str(cfg) + str(HydraConfig.instance().cfg)
     for key in (key for key in map(str, cfg) if key not in _UNLISTED_KEYS):
         value = None if OmegaConf.is_interpolation(cfg, key) else cfg.get(key)
-        if problem := explain_unread_key(cfg, key):
+        if problem := _explain_unread_key(cfg, key):
             log.warning("%s", problem)
         elif key not in (*keys, *groups) and not re.search(rf"\$\{{{re.escape(key)}(?!\w)", text):
             near = suggest_key(cfg, "", key, [*keys, *groups])
@@ -279,6 +256,18 @@ def check_top_level_keys(cfg: DictConfig) -> None:
         elif key in groups and key != "metrics" and isinstance(value, DictConfig):
             if "_target_" not in value.keys():
                 raise ValueError(_explain_missing_option(key, value))
+
+
+def _explain_unread_key(cfg: DictConfig, key: str) -> str:
+    """Return why a top-level key from a file has no effect, if it is dotted or has "="; or ""."""
+    if "=" in key:
+        return f'"{key}" in a file has no effect; write each setting as "KEY: VALUE"'
+    if "." not in key or not (_is_section(key.partition(".")[0]) or key.startswith("hydra.")):
+        return ""
+    value = format_override_value(_to_plain(cfg)[key])
+    lines = [f"{'  ' * depth}{name}:" for depth, name in enumerate(key.split("."))]
+    quoted = ", ".join(f'"{line}"' for line in (*lines[:-1], f"{lines[-1]} {value}"))
+    return f'"{key}: {value}" in a file has no effect; write the lines {quoted}'
 
 
 def _explain_missing_option(group: str, settings: DictConfig) -> str:
@@ -295,3 +284,7 @@ def _explain_missing_option(group: str, settings: DictConfig) -> str:
 
 def _is_section(name: str) -> bool:
     return name in (*read_top_level_names()[1], *_SECTIONS, "callbacks", "per_strategy")
+
+
+def _to_plain(value: Any) -> Any:
+    return OmegaConf.to_container(value) if OmegaConf.is_config(value) else value

@@ -16,6 +16,7 @@ from fedlocal.utils.user_code import (
     is_user_file,
 )
 
+# The user's modules that configurations have imported.
 _tracked = set[str]()
 # The states in which the import of each top-level package left the generators that it changed.
 _import_states = dict[str, dict[str, Any]]()
@@ -24,39 +25,6 @@ _imported_by_calls = set[str]()
 # Unloaded modules that import the data's files. Each stays here until it has run again, in case it
 # cannot.
 _outdated = dict[str, ModuleType]()
-
-
-@contextmanager
-def working_directory_on_sys_path() -> Iterator[None]:
-    """Append the working directory to `sys.path` for a block, unless it is there already.
-
-    Modules imported through that entry are unloaded afterwards, since a later working directory may
-    have other files of the same names.
-    """
-    folder = Path.cwd()
-    if any(Path(entry).resolve() == folder for entry in sys.path):
-        yield
-        return
-    known = {*sys.modules}
-    sys.path.append(str(folder))
-    try:
-        yield
-    finally:
-        new = sys.modules.keys() - known
-        local = {
-            name for name in new if "." not in name and _is_in_folder(sys.modules[name], folder)
-        }
-        sys.path.remove(str(folder))
-        for name in new:
-            if name.partition(".")[0] in local:
-                del sys.modules[name]
-
-
-def _is_in_folder(module: ModuleType, folder: Path) -> bool:
-    """Return whether a module's file, or a package's folder, lies directly in a folder."""
-    members = getattr(module, "__dict__", {})
-    places = members.get("__path__") or [members.get("__file__") or ""]
-    return any(Path(place).parent == folder for place in places)
 
 
 @contextmanager
@@ -70,7 +38,7 @@ def track_imports(import_path: str, is_import: bool = True) -> Iterator[None]:
             generators are then recorded too, and an installed package that makes any counts as the
             user's.
     """
-    # Help and completion import this file, and need no torch.
+    # It imports torch, which help and completion do not need.
     from fedlocal.vectors.rng import get_changed_rng_states, get_global_rng_states
 
     root_package = get_top_level_package(import_path)
@@ -102,10 +70,7 @@ def track_imports(import_path: str, is_import: bool = True) -> Iterator[None]:
 
 
 def get_import_rng_states(import_path: str) -> dict[str, Any]:
-    """Return the global random states that importing the package of a dotted path left behind.
-
-    The result has an entry, by name, only for the random generators that the import changed.
-    """
+    """Return the states of the generators that importing a dotted path's package has changed."""
     return _import_states.get(get_top_level_package(import_path), {})
 
 
@@ -162,11 +127,6 @@ def forget_user_modules(kept_packages: Collection[str], known: Collection[str] =
     return [*_unload_modules(names)]
 
 
-def _list_compiled_packages(files: Mapping[str, Path]) -> set[str]:
-    """Return the top-level packages with compiled code, given the files of modules by name."""
-    return {get_top_level_package(name) for name, file in files.items() if file.suffix != ".py"}
-
-
 def restore_independent_modules(
     unloaded: Mapping[str, ModuleType], split_targets: Sequence[str]
 ) -> None:
@@ -206,17 +166,6 @@ def restore_outdated_modules(name: str) -> bool:
     return bool(earlier)
 
 
-def _unload_modules(names: list[str]) -> dict[str, ModuleType]:
-    """Remove modules from `sys.modules` and their parent packages, and return them by name."""
-    modules = {name: sys.modules.pop(name) for name in names}
-    for name, module in modules.items():
-        parent, _, child = name.rpartition(".")
-        # Otherwise `from parent import child` would find the old module.
-        if getattr(sys.modules.get(parent), "__dict__", {}).get(child) is module:
-            delattr(sys.modules[parent], child)
-    return modules
-
-
 def restore_modules(modules: Mapping[str, ModuleType]) -> None:
     """Put modules back into `sys.modules` and their parent packages, replacing reloaded ones."""
     for name, module in modules.items():
@@ -235,6 +184,52 @@ def preserve_sys_modules() -> Iterator[None]:
         yield
     finally:
         restore_modules(modules)
+
+
+@contextmanager
+def working_directory_on_sys_path() -> Iterator[None]:
+    """Append the working directory to `sys.path` for a block, unless it is there already.
+
+    Modules imported through that entry are unloaded afterwards, since a later working directory may
+    have other files of the same names.
+    """
+    folder = Path.cwd()
+    if any(Path(entry).resolve() == folder for entry in sys.path):
+        yield
+        return
+    known = {*sys.modules}
+    sys.path.append(str(folder))
+    try:
+        yield
+    finally:
+        new = sys.modules.keys() - known
+        local = set[str]()
+        for name in (name for name in new if "." not in name):
+            # A package has folders, and any other module has a file.
+            members = getattr(sys.modules[name], "__dict__", {})
+            places = members.get("__path__") or [members.get("__file__") or ""]
+            if any(Path(place).parent == folder for place in places):
+                local.add(name)
+        sys.path.remove(str(folder))
+        for name in new:
+            if name.partition(".")[0] in local:
+                del sys.modules[name]
+
+
+def _unload_modules(names: list[str]) -> dict[str, ModuleType]:
+    """Remove modules from `sys.modules` and their parent packages, and return them by name."""
+    modules = {name: sys.modules.pop(name) for name in names}
+    for name, module in modules.items():
+        parent, _, child = name.rpartition(".")
+        # Otherwise `from parent import child` would find the old module.
+        if getattr(sys.modules.get(parent), "__dict__", {}).get(child) is module:
+            delattr(sys.modules[parent], child)
+    return modules
+
+
+def _list_compiled_packages(files: Mapping[str, Path]) -> set[str]:
+    """Return the top-level packages with compiled code, given the files of modules by name."""
+    return {get_top_level_package(name) for name, file in files.items() if file.suffix != ".py"}
 
 
 def _can_reload(name: str, target: str) -> bool:
