@@ -5,15 +5,12 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from fedlocal.report.runs import note_unfinished_runs, read_runs
 from fedlocal.utils.checks import parse_bandwidth
 from fedlocal.utils.outputs import escape_unencodable_output
 from fedlocal.utils.text import escape_control_characters
-
-if TYPE_CHECKING:
-    from fedlocal.rounds.clock.fitted import FittedClock
 
 # Relative error of a fitted run above which the command warns.
 TOLERANCE = 0.15
@@ -53,11 +50,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _fit_or_check_clock(options: argparse.Namespace) -> None:
-    """Fit a model of round times (a clock) to finished runs, and write it to `--out`.
-
-    With `--check`, an existing clock is loaded and nothing is written. In both cases, the measured
-    and the predicted time of each run are printed.
-    """
+    """Fit a clock and write it to `--out`, or load that of `--check`; print each run's error."""
     # These import torch, which --help need not wait for.
     from fedlocal.report.analysis.clock_fit import fit_clock, predict_round_seconds, read_run_timing
     from fedlocal.rounds.clock.fitted import read_clock, write_clock
@@ -77,7 +70,16 @@ def _fit_or_check_clock(options: argparse.Namespace) -> None:
     else:
         clock = fit_clock(runs)
 
-    lines = [*_describe_clock(clock), "", "rounds  measured s  predicted s  error  run"]
+    lines = [
+        f"{clock.runtime}, {clock.processes} processes, batch_size={clock.batch_size}",
+        f"model: {clock.model}",
+        f"fixed cost of a round: {1e3 * clock.seconds_per_round:.1f} ms",
+        f"local step: {1e3 * clock.seconds_per_step:.2f} ms",
+        f"shared link: {8e-6 * clock.bandwidth_bytes:,.1f} Mbit/s",
+    ]
+    for kind, seconds in clock.seconds_per_encoding.items():
+        lines.append(f"compression with {kind}: {1e3 * seconds:.1f} ms")
+    lines += ["", "rounds  measured s  predicted s  error  run"]
     for run in runs:
         with _prefix_errors_with_run(run.label):
             predicted = predict_round_seconds(clock, run)
@@ -94,21 +96,6 @@ def _fit_or_check_clock(options: argparse.Namespace) -> None:
         write_clock(clock, options.out)
         lines += ["", f"wrote {options.out}; use it with clock=fitted clock.path={options.out}"]
     print("\n".join(map(escape_control_characters, lines)))
-
-
-def _describe_clock(clock: FittedClock) -> Iterator[str]:
-    """Yield printable lines about a fitted model of round times.
-
-    They give the runtime and the trained model of the measured runs, the fitted bandwidth, and the
-    fitted times of a round, a local step and compression.
-    """
-    yield f"{clock.runtime}, {clock.processes} processes, batch_size={clock.batch_size}"
-    yield f"model: {clock.model}"
-    yield f"fixed cost of a round: {1e3 * clock.seconds_per_round:.1f} ms"
-    yield f"local step: {1e3 * clock.seconds_per_step:.2f} ms"
-    yield f"shared link: {8e-6 * clock.bandwidth_bytes:,.1f} Mbit/s"
-    for kind, seconds in clock.seconds_per_encoding.items():
-        yield f"compression with {kind}: {1e3 * seconds:.1f} ms"
 
 
 @contextmanager

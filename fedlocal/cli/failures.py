@@ -98,6 +98,14 @@ def record_failed_job(
         file.write(f"{exit_code} in {line}\n")
 
 
+def read_failed_jobs(sweep_folder: Path) -> list[tuple[int, str]]:
+    """Return the exit code and the number of each job in a sweep's failed.txt."""
+    file = sweep_folder / FAILED
+    lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
+    # For example "2 in job 1 (lr=-1): ...".
+    return [(int(words[0]), words[3].rstrip(":")) for words in map(str.split, lines)]
+
+
 def collect_failed_job_exit_codes(sweep_folder: Path) -> list[int]:
     """Return the exit codes in a sweep's failed.txt; delete it if all its jobs have a result."""
     failed = read_failed_jobs(sweep_folder)
@@ -138,10 +146,8 @@ def print_traceback(error: BaseException) -> None:
 
     report = TracebackException.from_exception(error)
     frames = (one for cause in list_causes(error) for one in extract_tb(cause.__traceback__))
-    if not any(map(is_users, frames)) or os.environ.get(FULL_TRACEBACK_VARIABLE, "") not in (
-        "",
-        "0",
-    ):
+    is_full = os.environ.get(FULL_TRACEBACK_VARIABLE, "") not in ("", "0")
+    if not any(map(is_users, frames)) or is_full:
         report.print()
         return
     for part in (parts := [report]):
@@ -172,11 +178,3 @@ def shorten_warnings() -> Iterator[None]:
         yield
     finally:
         warnings.formatwarning = original
-
-
-def read_failed_jobs(sweep_folder: Path) -> list[tuple[int, str]]:
-    """Return the exit code and the number of each job in a sweep's failed.txt."""
-    file = sweep_folder / FAILED
-    lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
-    # For example "2 in job 1 (lr=-1): ...".
-    return [(int(words[0]), words[3].rstrip(":")) for words in map(str.split, lines)]

@@ -52,21 +52,6 @@ def print_job_startup_notes(job: Job, run_metadata: dict[str, Any], sweep_name: 
         print_run_banner(job, run_metadata)
 
 
-def _describe_goal_outcome(goal: Goal, history: list[Row]) -> Iterator[str]:
-    """Yield whether the run reached its target, and whether early stopping ended it."""
-    if budget := find_budget(goal):
-        spent = history[-1][budget.column]
-        yield f"by round {len(history)}, the run spent {spent:g} of its budget of {budget}"
-        return
-    rows = [row for row in history if row.get(goal.column) is not None]
-    if goal.target is not None:
-        first = goal.summary(rows)["rounds_to_target"]
-        outcome = "was not reached" if first is None else f"was reached in round {first}"
-        yield f"the target {goal.column} of {goal.target:g} {outcome}"
-    if goal.met(rows) and not (goal.stop and goal.reached(rows[-1])):
-        yield f"early stopping, because {goal.column} no longer improved"
-
-
 def print_result(
     job: Job,
     folder: Path,
@@ -125,3 +110,18 @@ def print_result(
         )
     )
     return name
+
+
+def _describe_goal_outcome(goal: Goal, history: list[Row]) -> Iterator[str]:
+    """Yield whether the run reached its target, and whether early stopping ended it."""
+    if budget := find_budget(goal):
+        spent = history[-1][budget.column]
+        yield f"by round {len(history)}, the run spent {spent:g} of its budget of {budget}"
+        return
+    rows = [row for row in history if row.get(goal.column) is not None]
+    if goal.target is not None:
+        first = goal.summary(rows)["rounds_to_target"]
+        outcome = "was not reached" if first is None else f"was reached in round {first}"
+        yield f"the target {goal.column} of {goal.target:g} {outcome}"
+    if goal.met(rows) and not (goal.stop and goal.reached(rows[-1])):
+        yield f"early stopping, because {goal.column} no longer improved"

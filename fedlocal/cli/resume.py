@@ -51,7 +51,41 @@ GUESS_SECONDS = 120.0
 RUN_DIR_PREFIX = "hydra.run.dir="
 
 
-def expand_resume_argument(resume: str, added: list[str]) -> list[str]:
+@contextmanager
+def resumed_arguments_context(arguments: list[str]) -> Iterator[list[str]]:
+    """Yield a command's arguments, with any `resume=DIR` replaced by those of that run.
+
+    A distributed run that is resumed without torchrun or srun gets the variables of a single rank.
+    """
+    if not (resumes := [one for one in arguments if one.startswith(RESUME_PREFIX)]):
+        yield arguments
+        return
+    added = [one for one in arguments if one not in resumes]
+    expand = partial(_expand_resume_argument, resumes[-1], added)
+    folder = Path(resumes[-1].removeprefix(RESUME_PREFIX))
+    tasks = read_slurm_task_info()
+    has_ranks = False
+    # `expand` reports a missing or damaged folder.
+    with suppress(Exception):
+        has_ranks = is_distributed(OmegaConf.load(folder / HYDRA_RECORDS / "config.yaml"))
+    has_run = (folder / HYDRA_RECORDS).is_dir() or (folder / SWEEP).is_file()
+    needs_rank_zero = not has_run and (tasks.rank if tasks else get_rank()) > 0
+    if has_ranks or needs_rank_zero:
+        export_torchrun_variables()
+    if (has_ranks or needs_rank_zero) and count_ranks() > 1:
+        expanded = _broadcast_arguments(expand, needs_rank_zero and tasks is not None)
+        # For example a folder for `spill` on this host.
+        yield expanded + [one for one in added if one not in expanded]
+    elif has_ranks and RANK_VARIABLE not in os.environ:
+        print_notice("the run resumes in one process; torchrun or srun starts several")
+        alone = {RANK_VARIABLE: "0", WORLD_SIZE_VARIABLE: "1", TASK_GROUP_VARIABLE: "alone"}
+        with set_variables(alone):
+            yield expand()
+    else:
+        yield expand()
+
+
+def _expand_resume_argument(resume: str, added: list[str]) -> list[str]:
     """Return the overrides of the run or sweep of `resume=DIR`, with the `added` ones.
 
     Relative paths refer to the folder in which the run was started, which becomes the working
@@ -133,40 +167,6 @@ def is_distributed(cfg: Any) -> bool:
     """Return whether a configuration has `runtime=distributed`."""
     target = str(OmegaConf.select(cfg, "runtime._target_", throw_on_resolution_failure=False))
     return target.startswith("fedlocal.") and target.endswith(".Distributed")
-
-
-@contextmanager
-def resumed_arguments_context(arguments: list[str]) -> Iterator[list[str]]:
-    """Yield a command's arguments, with any `resume=DIR` replaced by those of that run.
-
-    A distributed run that is resumed without torchrun or srun gets the variables of a single rank.
-    """
-    if not (resumes := [one for one in arguments if one.startswith(RESUME_PREFIX)]):
-        yield arguments
-        return
-    added = [one for one in arguments if one not in resumes]
-    expand = partial(expand_resume_argument, resumes[-1], added)
-    folder = Path(resumes[-1].removeprefix(RESUME_PREFIX))
-    tasks = read_slurm_task_info()
-    has_ranks = False
-    # `expand` reports a missing or damaged folder.
-    with suppress(Exception):
-        has_ranks = is_distributed(OmegaConf.load(folder / HYDRA_RECORDS / "config.yaml"))
-    has_run = (folder / HYDRA_RECORDS).is_dir() or (folder / SWEEP).is_file()
-    needs_rank_zero = not has_run and (tasks.rank if tasks else get_rank()) > 0
-    if has_ranks or needs_rank_zero:
-        export_torchrun_variables()
-    if (has_ranks or needs_rank_zero) and count_ranks() > 1:
-        expanded = _broadcast_arguments(expand, needs_rank_zero and tasks is not None)
-        # For example a folder for `spill` on this host.
-        yield expanded + [one for one in added if one not in expanded]
-    elif has_ranks and RANK_VARIABLE not in os.environ:
-        print_notice("the run resumes in one process; torchrun or srun starts several")
-        alone = {RANK_VARIABLE: "0", WORLD_SIZE_VARIABLE: "1", TASK_GROUP_VARIABLE: "alone"}
-        with set_variables(alone):
-            yield expand()
-    else:
-        yield expand()
 
 
 def _broadcast_arguments(expand: Callable[[], list[str]], may_be_alone: bool) -> list[str]:

@@ -67,6 +67,36 @@ _MIXED_TOLERANCES = {
 }
 
 
+class RunOutcome(NamedTuple):
+    """The result of comparing a case on the device with its reference run on the CPU.
+
+    Attributes:
+        case: The compared case.
+        status: Whether the case passed, failed or was skipped.
+        detail: The reason for a failure or a skip; otherwise how the steps were executed.
+        difference: Largest difference from the reference, as a fraction of the case's tolerance.
+    """
+
+    case: DeviceTestCase
+    status: Literal["passed", "failed", "skipped"]
+    detail: str
+    difference: float = 0.0
+
+
+class _FinalResults(NamedTuple):
+    """The results of a run that are compared between devices.
+
+    Attributes:
+        models: The global parameters, followed by the clients' parameters if they are available.
+        row: The metrics of the last round.
+        executor: Description of how the local steps were executed.
+    """
+
+    models: list[Tensor]
+    row: Row
+    executor: str
+
+
 def run_checks_and_print_report(device: torch.device, quick: bool) -> bool:
     """Run all checks and print their results; return whether none failed."""
     cases = list_quick_cases() if quick else list_all_cases()
@@ -110,13 +140,14 @@ def _describe_environment(device: torch.device) -> str:
 def _run_and_print_cpu_comparisons(
     cases: Sequence[DeviceTestCase], device: torch.device
 ) -> Counter[str]:
-    """Run each case on the device and on the CPU, and print how well the results agree.
-
-    Returns:
-        The number of cases by status: "passed", "failed" or "skipped".
-    """
-    outcomes = [*_compare_cases(cases, device)]
-    dtype = choose_comparison_dtype(device)
+    """Print how well each case agrees with the CPU; return the number of cases by status."""
+    outcomes = list[RunOutcome]()
+    for done, case in enumerate(cases):
+        if done % _PROGRESS_INTERVAL == 0:
+            _print_progress(f"case {done + 1} of {len(cases)}")
+        with _suppress_output():
+            outcomes.append(compare_with_cpu(case, device))
+    dtype = _choose_comparison_dtype(device)
     count = Counter[str](outcome.status for outcome in outcomes)
     passed = [outcome for outcome in outcomes if outcome.status == "passed"]
     largest = max((outcome.difference for outcome in passed), default=0.0)
@@ -124,7 +155,7 @@ def _run_and_print_cpu_comparisons(
         f"\n### Results\n\n`runtime=vmapped` on {device} against `runtime=loop` on the CPU, in"
         f" {dtype} without TF32: {count['passed']} passed, {count['failed']} failed,"
         f" {count['skipped']} skipped. A case passes if the relative difference between its two"
-        f" results is at most {compute_tolerance(dtype):.1e}, or the machine epsilon of its mixed"
+        f" results is at most {_compute_tolerance(dtype):.1e}, or the machine epsilon of its mixed"
         " precision. Among the passed cases, the largest ratio of the difference to the allowed"
         f" difference is {largest:.1e} (a ratio above 1 fails)."
     )
@@ -137,16 +168,6 @@ def _run_and_print_cpu_comparisons(
     return count
 
 
-def _compare_cases(cases: Sequence[DeviceTestCase], device: torch.device) -> Iterator[RunOutcome]:
-    """Yield the outcome of each case against its CPU reference, and print the progress."""
-    for done, case in enumerate(cases):
-        if done % _PROGRESS_INTERVAL == 0:
-            _print_progress(f"case {done + 1} of {len(cases)}")
-        with _suppress_output():
-            outcome = compare_with_cpu(case, device)
-        yield outcome
-
-
 def _check_and_print_reproducibility(cases: Sequence[DeviceTestCase], device: torch.device) -> bool:
     """Print whether two runs of each case are bit-identical; return whether no run raised.
 
@@ -155,9 +176,11 @@ def _check_and_print_reproducibility(cases: Sequence[DeviceTestCase], device: to
     rows = []
     passed = True
     for case in cases:
+        line = f"{case.overrides} device={device}"
         try:
             with _suppress_output():
-                rows.append((case.name, "yes" if is_reproducible(case, device) else "no"))
+                first, second = (_run_in_process(line).models[0] for _ in range(2))
+                rows.append((case.name, "yes" if torch.equal(first, second) else "no"))
         except Exception as error:
             rows.append((case.name, f"failed: {describe_error(error)}"))
             passed = False
@@ -167,13 +190,7 @@ def _check_and_print_reproducibility(cases: Sequence[DeviceTestCase], device: to
 
 
 def _run_and_print_benchmarks(device: torch.device, quick: bool) -> bool:
-    """Benchmark fedlocal against a plain PyTorch loop, and print their time and peak memory.
-
-    With `quick`, only the first model is measured.
-
-    Returns:
-        Whether all benchmarks ran without an exception.
-    """
+    """Print time and peak memory against a plain PyTorch loop; return whether no run raised."""
     size = ON_CPU if device.type == "cpu" else ON_GPU
     rows = []
     passed = True
@@ -206,78 +223,12 @@ def _run_and_print_benchmarks(device: torch.device, quick: bool) -> bool:
     return passed
 
 
-def _print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Print a Markdown table, unless it has no rows."""
-    lines = [
-        f"| {' | '.join(escape_markdown(escape_control_characters(cell)) for cell in row)} |"
-        for row in rows
-    ]
-    if lines:
-        print("", f"| {' | '.join(header)} |", "|---" * len(header) + "|", *lines, sep="\n")
-    sys.stdout.flush()
-
-
-def _print_progress(text: str) -> None:
-    """Print a progress message on standard error, apart from the report."""
-    print(f"fedlocal-check: {text}", file=sys.stderr, flush=True)
-
-
-@contextmanager
-def _suppress_output() -> Iterator[None]:
-    """Suppress logging, warnings and output, such as advice on tiny runs and progress bars."""
-    previous_level = logging.root.manager.disable
-    logging.disable()
-    try:
-        with (
-            collect_warnings(),
-            suppress_warnings(),
-            redirect_stdout(StringIO()),
-            redirect_stderr(StringIO()),
-        ):
-            yield
-    finally:
-        logging.disable(previous_level)
-
-
-class RunOutcome(NamedTuple):
-    """The result of comparing a case on the device with its reference run on the CPU.
-
-    Attributes:
-        case: The compared case.
-        status: Whether the case passed, failed or was skipped.
-        detail: The reason for a failure or a skip; otherwise how the steps were executed.
-        difference: Largest difference from the reference, as a fraction of the case's tolerance.
-    """
-
-    case: DeviceTestCase
-    status: Literal["passed", "failed", "skipped"]
-    detail: str
-    difference: float = 0.0
-
-
-class _FinalResults(NamedTuple):
-    """The results of a run that are compared between devices.
-
-    Attributes:
-        models: The global parameters, followed by the clients' parameters if they are available.
-        row: The metrics of the last round.
-        executor: Description of how the local steps were executed.
-    """
-
-    models: list[Tensor]
-    row: Row
-    executor: str
-
-
-def choose_comparison_dtype(device: torch.device) -> str:
-    """Return the dtype for comparing a device with the CPU: "float64", or else "float32".
-
-    The latter is for devices that do not support double precision.
-    """
+def _choose_comparison_dtype(device: torch.device) -> str:
+    """Return the dtype for comparing a device with the CPU: the most precise one that it has."""
     return "float64" if has_float64(device) else "float32"
 
 
-def compute_tolerance(dtype: str) -> float:
+def _compute_tolerance(dtype: str) -> float:
     """Return the largest relative difference allowed between results on a device and the CPU.
 
     It is the square root of the machine epsilon of `dtype`, so half of the digits must agree.
@@ -289,7 +240,7 @@ def compare_with_cpu(case: DeviceTestCase, device: torch.device) -> RunOutcome:
     """Compare a case on the device with a full-precision `runtime=loop` run on the CPU."""
     if case.skip_reason:
         return RunOutcome(case, "skipped", case.skip_reason)
-    dtype = "float32" if "dtype=float32" in case.needs else choose_comparison_dtype(device)
+    dtype = "float32" if "dtype=float32" in case.needs else _choose_comparison_dtype(device)
     line = f"{case.overrides} dtype={dtype}"
     reference_line = " ".join(
         one for one in line.split() if not one.startswith(("runtime", "precision="))
@@ -303,7 +254,7 @@ def compare_with_cpu(case: DeviceTestCase, device: torch.device) -> RunOutcome:
         difference = max(starmap(_compute_relative_error, _pair_results(actual, expected, dtype)))
     except Exception as error:
         return RunOutcome(case, "failed", describe_error(error))
-    tolerance = _MIXED_TOLERANCES.get(case.name, compute_tolerance(dtype))
+    tolerance = _MIXED_TOLERANCES.get(case.name, _compute_tolerance(dtype))
     if difference > tolerance:
         return RunOutcome(case, "failed", f"differs by {difference:.1e} in {dtype}")
     reason = actual.executor.partition("run eagerly, as ")[2]
@@ -317,12 +268,6 @@ def compare_with_cpu(case: DeviceTestCase, device: torch.device) -> RunOutcome:
             case, "skipped" if "could not be compiled" in reason else "failed", reason
         )
     return RunOutcome(case, "passed", actual.executor, difference / tolerance)
-
-
-def is_reproducible(case: DeviceTestCase, device: torch.device) -> bool:
-    """Return whether two runs of a case with the default settings give the same bits."""
-    line = f"{case.overrides} device={device}"
-    return torch.equal(_run_in_process(line).models[0], _run_in_process(line).models[0])
 
 
 def describe_error(error: Exception) -> str:
@@ -406,7 +351,38 @@ def _pair_results(
 
 def _compute_relative_error(actual: Tensor, expected: Tensor) -> float:
     """Return max |actual - expected| / max(1, max |expected|); infinity if there is a NaN."""
-    max_error = (
-        torch.where(actual == expected, 0, actual - expected).abs().nan_to_num(inf, inf).max()
-    )
-    return float(max_error) / max(1.0, float(expected.nan_to_num(0, 0, 0).abs().max()))
+    errors = torch.where(actual == expected, 0, actual - expected).abs().nan_to_num(inf, inf)
+    return float(errors.max()) / max(1.0, float(expected.nan_to_num(0, 0, 0).abs().max()))
+
+
+def _print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    """Print a Markdown table, unless it has no rows."""
+    lines = [
+        f"| {' | '.join(escape_markdown(escape_control_characters(cell)) for cell in row)} |"
+        for row in rows
+    ]
+    if lines:
+        print("", f"| {' | '.join(header)} |", "|---" * len(header) + "|", *lines, sep="\n")
+    sys.stdout.flush()
+
+
+def _print_progress(text: str) -> None:
+    """Print a progress message on standard error, apart from the report."""
+    print(f"fedlocal-check: {text}", file=sys.stderr, flush=True)
+
+
+@contextmanager
+def _suppress_output() -> Iterator[None]:
+    """Suppress logging, warnings and output, such as advice on tiny runs and progress bars."""
+    previous_level = logging.root.manager.disable
+    logging.disable()
+    try:
+        with (
+            collect_warnings(),
+            suppress_warnings(),
+            redirect_stdout(StringIO()),
+            redirect_stderr(StringIO()),
+        ):
+            yield
+    finally:
+        logging.disable(previous_level)

@@ -95,12 +95,9 @@ def benchmark_workload(
 ) -> tuple[BenchmarkMeasurement, BenchmarkMeasurement]:
     """Measure time and memory; return (fedlocal's cost, the plain PyTorch loop's cost)."""
     clients = [_generate_examples(workload, size.steps) for _ in range(size.clients)]
-    pytorch_cost = _measure_rounds(
-        _run_pytorch_rounds(workload, clients, size.steps, device), size, device
-    )
-    fedlocal_cost = _measure_rounds(
-        _run_fedlocal_rounds(workload, clients, size.steps, device), size, device
-    )
+    arguments = workload, clients, size.steps, device
+    pytorch_cost = _measure_rounds(_run_pytorch_rounds(*arguments), size, device)
+    fedlocal_cost = _measure_rounds(_run_fedlocal_rounds(*arguments), size, device)
     return fedlocal_cost, pytorch_cost
 
 

@@ -55,10 +55,9 @@ from fedlocal.utils.run_warnings import silence_warnings
 from fedlocal.vectors.trees import is_present
 
 # Keys of `inner` that the file of each option has; others must be added with ++.
-_MUON_KEYS = ("inner.momentum", "inner.nesterov", "inner.adjust_lr", "inner.exclude")
 _ADAM_KEYS = ("inner.betas", "inner.eps", "inner._target_")
 _KEYS_BY_OPTIMIZER: dict[Any, tuple[str, ...]] = {
-    "muon": _MUON_KEYS,
+    "muon": ("inner.momentum", "inner.nesterov", "inner.adjust_lr", "inner.exclude"),
     "adam": _ADAM_KEYS,
     "adamw": _ADAM_KEYS,
 }
@@ -80,6 +79,37 @@ Settings = dict[str, Any]
 _OPTIONS = {SGD: "sgd", Muon: "muon", Adam: "adam", AdamW: "adamw"}
 # The default number of evaluations in a run.
 _EVALUATIONS = 100
+
+
+class _TrainingSetup(NamedTuple):
+    """The client optimizer and the training length of a job.
+
+    Attributes:
+        cfg: The job's configuration, with Hydra's own part.
+        optimizer: The settings that reproduce the client optimizer; empty if no option can.
+        lr: The learning rate.
+        rounds: The number of rounds.
+        steps: A client's local steps over all rounds; None if they are not known in advance.
+        period: The rule for the local steps of a round.
+    """
+
+    cfg: DictConfig
+    optimizer: Settings
+    lr: Any
+    rounds: int
+    steps: int | None
+    period: Period
+
+    @property
+    def name(self) -> str:
+        """The job's choice of a strategy."""
+        return f"strategy={self.cfg.hydra.runtime.choices.strategy}"
+
+    @property
+    def is_in_epochs(self) -> bool:
+        """Return whether the total of local steps depends on the clients' sizes."""
+        ends_at_steps = self.cfg.stop_at_steps and OmegaConf.is_interpolation(self.cfg, "rounds")
+        return type(self.period) is Epochs and not ends_at_steps
 
 
 def add_baselines(
@@ -114,10 +144,10 @@ class _BaselineMatcher:
         self._recipe_keys = [*flatten_unresolved(sweep)]
         self._compose = compose
         self._describe = cache(self._describe_job)
-        self._plans = dict[tuple[str, ...], TrainingSetup]()
+        self._plans = dict[tuple[str, ...], _TrainingSetup]()
         self._first_by_work = dict[str, tuple[str, ...]]()
         # The jobs that share a baseline, each with the overrides that it would give the baseline.
-        self._served = dict[tuple[str, ...], list[tuple[TrainingSetup, Overrides]]]()
+        self._served = dict[tuple[str, ...], list[tuple[_TrainingSetup, Overrides]]]()
         self.messages = dict[str, None]()
 
     def match(self, job: Overrides, name: str) -> Overrides:
@@ -151,13 +181,13 @@ class _BaselineMatcher:
                 start = "++" if key.startswith("inner.") and key not in known else f"+{prefix}"
                 yield f"{start}{key}={format_override_value(settings[key])}"
 
-        overrides += format_settings({} if is_tuned else match_optimizer(training, baseline))
+        overrides += format_settings({} if is_tuned else _match_optimizer(training, baseline))
         has_own_length = any(is_under_any_key(key, LENGTH_KEYS) for key in stated)
         if has_own_length or not (is_planned and training.steps and baseline.steps):
-            return [*overrides, *format_settings(match_length(training, baseline))]
+            return [*overrides, *format_settings(_match_length(training, baseline))]
         others = _drop_length_overrides(overrides, baseline)
-        overrides = [*others, *format_settings(match_planned_steps(training, baseline, name))]
-        work = repr((others, training.steps, match_schedule(training, baseline, training.steps)))
+        overrides = [*others, *format_settings(_match_planned_steps(training, baseline, name))]
+        work = repr((others, training.steps, _match_schedule(training, baseline, training.steps)))
         first = self._first_by_work.setdefault(work, (*overrides,))
         self._served.setdefault(first, []).append((training, overrides))
         return first
@@ -178,11 +208,11 @@ class _BaselineMatcher:
             overrides.append(f"{key}={format_override_value(excluded)}")
         return overrides
 
-    def _plan(self, job: Overrides, training: TrainingSetup) -> TrainingSetup:
+    def _plan(self, job: Overrides, training: _TrainingSetup) -> _TrainingSetup:
         """Return a job's training with its planned length, or refuse rounds of unknown lengths."""
         key = tuple(one for one in job if override_key(one) != "lr")
         try:
-            plan = self._plans[key] = self._plans.get(key) or plan_length(training)
+            plan = self._plans[key] = self._plans.get(key) or _plan_length(training)
         except Exception as error:
             # The other jobs of the sweep may be valid.
             self.messages[f"the steps of a job cannot be given to baselines: {error}"] = None
@@ -194,18 +224,18 @@ class _BaselineMatcher:
             )
         return training._replace(rounds=plan.rounds, steps=plan.steps)
 
-    def _describe_job(self, job: tuple[str, ...]) -> TrainingSetup | None:
+    def _describe_job(self, job: tuple[str, ...]) -> _TrainingSetup | None:
         """Return how a job trains; None if it is invalid, which the job itself reports."""
         cfg = self._compose(select_own_overrides(job))
         with suppress(Exception):
-            return None if cfg is None else resolve_training_setup(cfg)
+            return None if cfg is None else _resolve_training_setup(cfg)
 
 
 def _states_rounds(job: Overrides) -> bool:
     return "rounds" in map(override_key, job)
 
 
-def _select_inherited(job: Overrides, training: TrainingSetup | None) -> Iterator[str]:
+def _select_inherited(job: Overrides, training: _TrainingSetup | None) -> Iterator[str]:
     """Yield the overrides that a job's baselines take unchanged.
 
     `training` tells whether a key such as `strategy.momentum` is the clients' or the server's.
@@ -223,7 +253,7 @@ def _select_inherited(job: Overrides, training: TrainingSetup | None) -> Iterato
 
 
 def _list_differences(
-    job: TrainingSetup, baseline: TrainingSetup, stated: Collection[str], is_tuned: bool
+    job: _TrainingSetup, baseline: _TrainingSetup, stated: Collection[str], is_tuned: bool
 ) -> Iterator[str]:
     """Yield the messages on a baseline that cannot train like its job.
 
@@ -250,14 +280,14 @@ def _list_differences(
             f"the baseline {choices.strategy} also runs with the {', '.join(conditions)} that a"
             " config file sets; settings on the command line apply only to the methods"
         )
-    if is_tuned and (optimizer := match_optimizer(job, baseline)):
+    if is_tuned and (optimizer := _match_optimizer(job, baseline)):
         yield (
             f"{choices.strategy} has its own settings in {PER_STRATEGY}, so its optimizer differs"
             f" from that of {job.name} in {', '.join(key for key in optimizer if key != 'lr')}"
         )
 
 
-def _drop_length_overrides(overrides: Overrides, baseline: TrainingSetup) -> list[str]:
+def _drop_length_overrides(overrides: Overrides, baseline: _TrainingSetup) -> list[str]:
     """Remove a baseline's `rounds`, and its `H` and `steps` unless another setting reads them."""
     replaced = (*LENGTH_KEYS, "rate.shift")
     written = flatten_unresolved(baseline.cfg)
@@ -267,7 +297,7 @@ def _drop_length_overrides(overrides: Overrides, baseline: TrainingSetup) -> lis
     return [one for one in overrides if override_key(one) not in dropped]
 
 
-def _describe_length(job: TrainingSetup) -> list[str]:
+def _describe_length(job: _TrainingSetup) -> list[str]:
     """Return the settings of a job's length and schedule as a report shows them, as "key=value"."""
     cfg = deepcopy(job.cfg)
     deciding_keys = LENGTH_KEYS + _EPOCH_KEYS * job.is_in_epochs
@@ -285,38 +315,7 @@ def _describe_length(job: TrainingSetup) -> list[str]:
     return [f"{key}={value}" for key, value in values.items() if value is not None]
 
 
-class TrainingSetup(NamedTuple):
-    """The client optimizer and the training length of a job.
-
-    Attributes:
-        cfg: The job's configuration, with Hydra's own part.
-        optimizer: The settings that reproduce the client optimizer; empty if no option can.
-        lr: The learning rate.
-        rounds: The number of rounds.
-        steps: A client's local steps over all rounds; None if they are not known in advance.
-        period: The rule for the local steps of a round.
-    """
-
-    cfg: DictConfig
-    optimizer: Settings
-    lr: Any
-    rounds: int
-    steps: int | None
-    period: Period
-
-    @property
-    def name(self) -> str:
-        """The job's choice of a strategy."""
-        return f"strategy={self.cfg.hydra.runtime.choices.strategy}"
-
-    @property
-    def is_in_epochs(self) -> bool:
-        """Return whether the total of local steps depends on the clients' sizes."""
-        ends_at_steps = self.cfg.stop_at_steps and OmegaConf.is_interpolation(self.cfg, "rounds")
-        return type(self.period) is Epochs and not ends_at_steps
-
-
-def resolve_training_setup(cfg: DictConfig) -> TrainingSetup:
+def _resolve_training_setup(cfg: DictConfig) -> _TrainingSetup:
     """Build a job's strategy to find its client optimizer, learning rate, rounds and steps."""
     with temporary_default_client_count(cfg):
         if (built := build_user_method(deepcopy(cfg))) is not None:
@@ -325,7 +324,7 @@ def resolve_training_setup(cfg: DictConfig) -> TrainingSetup:
             optimizer = _describe_optimizer(protocol.list_changes().get("inner"))
             period = period_of(method.period, method.epochs)
             steps = period.steps_in(cfg.rounds)
-            return TrainingSetup(cfg, optimizer, method.lr, cfg.rounds, steps, period)
+            return _TrainingSetup(cfg, optimizer, method.lr, cfg.rounds, steps, period)
         make_strategy = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
         strategy = make_strategy()
         if cfg.get("inner") is None or is_sgd_or_adam_configured(cfg):
@@ -340,7 +339,7 @@ def resolve_training_setup(cfg: DictConfig) -> TrainingSetup:
         period = instantiate_optional(cfg, "period") or strategy.period
         rounds = strategy.rounds or cfg.rounds
         lr = cfg.strategy.get("lr", getattr(inner, "lr", None))
-        return TrainingSetup(cfg, optimizer, lr, rounds, period.steps_in(rounds), period)
+        return _TrainingSetup(cfg, optimizer, lr, rounds, period.steps_in(rounds), period)
 
 
 def _describe_optimizer(optimizer: Any, outer_decay: float = 0.0) -> Settings:
@@ -371,7 +370,7 @@ def _describe_optimizer(optimizer: Any, outer_decay: float = 0.0) -> Settings:
     return settings
 
 
-def match_optimizer(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
+def _match_optimizer(job: _TrainingSetup, baseline: _TrainingSetup) -> Settings:
     """Return the settings that give a baseline the job's optimizer; {} if it has that already."""
     lacking = {key: one for key, one in job.optimizer.items() if baseline.optimizer.get(key) != one}
     if "inner._target_" in lacking:
@@ -383,7 +382,7 @@ def match_optimizer(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
     return lacking
 
 
-def match_length(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
+def _match_length(job: _TrainingSetup, baseline: _TrainingSetup) -> Settings:
     """Return the `rounds` and the schedule with which a baseline keeps up with a job's steps."""
     rounds = baseline.rounds
     if job.steps and baseline.steps and "steps" in find_unused_lr_and_step_settings(baseline.cfg):
@@ -391,12 +390,12 @@ def match_length(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
         rounds = ceil(job.steps * baseline.rounds / baseline.steps)
     settings: Settings = {} if rounds == baseline.rounds else {"rounds": rounds}
     if rounds != job.rounds:
-        settings |= match_schedule(job, baseline, rounds)
+        settings |= _match_schedule(job, baseline, rounds)
     # An override without effect would repeat the baseline of another job.
     return {} if settings == {"rate.shift": select_value(baseline.cfg, "rate.shift")} else settings
 
 
-def match_planned_steps(job: TrainingSetup, baseline: TrainingSetup, name: str) -> Settings:
+def _match_planned_steps(job: _TrainingSetup, baseline: _TrainingSetup, name: str) -> Settings:
     """Return the settings that give the baseline `name` exactly the job's steps and schedule."""
     assert job.steps is not None
     settings: Settings = {"rounds": job.steps if name == "pooled" else min(job.rounds, job.steps)}
@@ -410,10 +409,10 @@ def match_planned_steps(job: TrainingSetup, baseline: TrainingSetup, name: str) 
     elif job.is_in_epochs and OmegaConf.is_interpolation(job.cfg.evaluate, "every"):
         # Seeds differ in length, and a mean curve needs rounds that all of them evaluate.
         settings["evaluate.every"] = 1 << (ceil(job.steps / _EVALUATIONS) - 1).bit_length()
-    return settings | match_schedule(job, baseline, settings["rounds"])
+    return settings | _match_schedule(job, baseline, settings["rounds"])
 
 
-def match_schedule(job: TrainingSetup, baseline: TrainingSetup, rounds: int) -> Settings:
+def _match_schedule(job: _TrainingSetup, baseline: _TrainingSetup, rounds: int) -> Settings:
     """Return the settings that stretch a job's built-in schedule over `rounds` of its baseline."""
     rate = job.cfg.get("rate")
     target = OmegaConf.select(baseline.cfg, "rate._target_")
@@ -442,7 +441,7 @@ def match_schedule(job: TrainingSetup, baseline: TrainingSetup, rounds: int) -> 
     return settings
 
 
-def plan_length(job: TrainingSetup) -> TrainingSetup:
+def _plan_length(job: _TrainingSetup) -> _TrainingSetup:
     """Return the job with the rounds and steps that it will take; `steps` is None if unknown.
 
     A job in epochs is built for that, with its data.

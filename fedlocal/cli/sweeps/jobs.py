@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hydra.plugins.launcher import Launcher
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import OmegaConf
 
 from fedlocal.cli.failures import read_failed_jobs
 from fedlocal.cli.sweeps.sweep import Composer, Overrides, Sweep
@@ -49,7 +49,7 @@ STRATEGY_KEYS = ("strategy", "period", "rate", "rounds", "experiment")
 
 
 class Plan(NamedTuple):
-    """What a sweep launches.
+    """The jobs that a sweep launches.
 
     Attributes:
         checks: One finished job for each dataset of the finished jobs, which checks these data.
@@ -96,7 +96,12 @@ def assign_job_folders(
         # Folders that the user names stay as they are named.
         sweep.resolve_stale_runs(sorted({one.parent for one in sweep.folder.glob(f"*/{ORIGIN}")}))
         return Plan([], [*jobs], len(jobs), [], [], {})
-    runs = dict(_read_runs(sweep))
+    runs = dict[int, StoredRun]()
+    names = (path.parent.name for path in sweep.folder.glob(f"*/{ORIGIN}"))
+    for number in sorted(int(name) for name in names if name.isdecimal()):
+        # Its job says what is damaged.
+        with suppress(ValueError):
+            runs[number] = StoredRun(Path(sweep.folder, str(number)), sweep.loader.places)
     matches = _match_jobs(jobs, [*runs.values()], sweep)
     duplicates, lines = _find_duplicate_jobs(jobs, {*matches}, sweep.compose_job)
     stale = sweep.resolve_stale_runs([match.run.folder for match in matches.values()])
@@ -137,15 +142,6 @@ def has_numbered_folders(sweep: Sweep) -> bool:
     """Return whether the folders of a sweep's jobs have their numbers as names."""
     written: Any = OmegaConf.to_container(sweep.cfg.hydra.sweep)
     return written["subdir"] == "${hydra.job.num}"
-
-
-def _read_runs(sweep: Sweep) -> Iterator[tuple[int, StoredRun]]:
-    """Yield the started runs in a sweep's folder, with their numbers."""
-    names = (path.parent.name for path in sweep.folder.glob(f"*/{ORIGIN}"))
-    for number in sorted(int(name) for name in names if name.isdecimal()):
-        # Its job says what is damaged.
-        with suppress(ValueError):
-            yield number, StoredRun(Path(sweep.folder, str(number)), sweep.loader.places)
 
 
 def _match_jobs(
@@ -273,7 +269,16 @@ def launch_plan(sweep: Sweep, launcher: Launcher, plan: Plan, grid: Sequence[Ove
     earlier = record.read_bytes() if record.is_file() else None
     started = _read_origin_times(sweep.folder)
     failed_before = len(read_failed_jobs(sweep.folder))
-    _save_record(sweep.cfg, grid, record)
+
+    # Save the configuration for `resume=`, and the keys by which the jobs are named.
+    stored = deepcopy(sweep.cfg)
+    stored.hydra.overrides.task = drop_transient_overrides(list_overrides(sweep.cfg))
+    stored.checkpoint.strict = True
+    counts = Counter(map(override_key, {one.lstrip("+") for job in grid for one in job}))
+    varying = [key for key, count in counts.items() if count > 1 and key != MATCHED_JOBS]
+    OmegaConf.update(stored, VARYING_KEY, sorted(varying), force_add=True)
+    write_atomically(record, OmegaConf.to_yaml(stored))
+
     launched = [*plan.checks, *plan.jobs]
     sweep.loader.progress = plan.size - len(plan.jobs), len(plan.checks), plan.size, time.time()
     size = sweep.cfg.hydra.sweeper.max_batch_size
@@ -286,17 +291,6 @@ def launch_plan(sweep: Sweep, launcher: Launcher, plan: Plan, grid: Sequence[Ove
     if earlier is not None and is_refused and _read_origin_times(sweep.folder) == started:
         # Every later resume would repeat the mistake.
         write_atomically(record, earlier.decode())
-
-
-def _save_record(cfg: DictConfig, jobs: Sequence[Overrides], path: Path) -> None:
-    """Save a sweep's configuration for `resume=`, and the keys by which its jobs are named."""
-    record = deepcopy(cfg)
-    record.hydra.overrides.task = drop_transient_overrides(list_overrides(cfg))
-    record.checkpoint.strict = True
-    counts = Counter(map(override_key, {one.lstrip("+") for job in jobs for one in job}))
-    varying = [key for key, count in counts.items() if count > 1 and key != MATCHED_JOBS]
-    OmegaConf.update(record, VARYING_KEY, sorted(varying), force_add=True)
-    write_atomically(path, OmegaConf.to_yaml(record))
 
 
 def _read_origin_times(folder: Path) -> dict[Path, int]:

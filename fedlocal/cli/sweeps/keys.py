@@ -82,8 +82,11 @@ class _JobKeys:
 
 def list_jobs(sweep: Sweep) -> tuple[list[list[str]], list[str]]:
     """Return the overrides of all jobs, with their baselines; and messages for the user."""
-    axes = [one for one in sweep.parse_overrides() if one.key_or_group not in TUNE_KEYS]
-    jobs = drop_target_from_builtin_jobs(expand_grid(axes))
+    overrides = [one for one in sweep.parse_overrides() if one.key_or_group not in TUNE_KEYS]
+    # A later override of a key replaces an earlier one.
+    axes = {one.get_key_element(): one for one in overrides}
+    jobs = [[*job] for job in product(*map(list_values, axes.values()))]
+    jobs = drop_target_from_builtin_jobs(jobs)
     jobs, notes = _drop_missing_keys(jobs, sweep)
     if has_baselines := sweep.cfg.get("baselines") is True:
         # It imports torch.
@@ -343,12 +346,6 @@ def _inspect_method(cfg: DictConfig) -> tuple[bool, bool]:
     has_companion |= any(getattr(part, "companion", None) is not None for part in parts)
     suits_clients = any(getattr(part, "suits_clients", False) for part in parts)
     return has_companion, has_companion or suits_clients
-
-
-def expand_grid(overrides: Sequence[Override]) -> list[list[str]]:
-    """Return the overrides of each job; a later override of a key replaces an earlier one."""
-    axes = {one.get_key_element(): one for one in overrides}
-    return [[*job] for job in product(*map(list_values, axes.values()))]
 
 
 def list_values(override: Override) -> list[str]:

@@ -168,7 +168,12 @@ def resolve_stale_runs(folders: Iterable[Path], is_strict: bool, reruns: bool) -
         if busy := [*filter(is_folder_locked, edits)]:
             raise ConfigError(f"{_name_runs(busy)} a run that is in use; wait for it")
         for folder in edits:
-            print(f"{folder} is computed again; its run is now {_move_aside(folder)}")
+            path = folder.absolute()
+            places = (path.parent / STALE / f"{path.name}-{number}" for number in count(1))
+            place = next(one for one in places if not one.exists())
+            place.parent.mkdir(exist_ok=True)
+            folder.rename(place)
+            print(f"{folder} is computed again; its run is now {place}")
         if private:
             print_warning("the epsilon of a private run that is computed again adds to the old one")
     return [*edits]
@@ -194,10 +199,3 @@ def _name_runs(folders: list[Path]) -> str:
     if len(folders) == 1:
         return f"{folders[0]} holds"
     return f"each of the jobs {', '.join(one.name for one in folders)} in {folders[0].parent} holds"
-
-
-def _move_aside(folder: Path) -> Path:
-    places = (folder.absolute().parent / STALE / f"{folder.absolute().name}-{n}" for n in count(1))
-    place = next(one for one in places if not one.exists())
-    place.parent.mkdir(exist_ok=True)
-    return folder.rename(place)

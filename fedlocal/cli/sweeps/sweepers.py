@@ -1,6 +1,6 @@
 """Run a sweep: with any of Hydra's sweepers, or by default as a grid of the missing jobs."""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 from hydra._internal.callbacks import Callbacks
@@ -18,7 +18,6 @@ from fedlocal.cli.sweeps.jobs import (
 )
 from fedlocal.cli.sweeps.keys import MAX_GRID_POINTS, MAX_JOBS, check_sweep_size, list_jobs
 from fedlocal.cli.sweeps.sweep import Overrides, Sweep
-from fedlocal.jobs.stored_settings import StoredRun
 from fedlocal.settings.errors import COMPOSITION_ERRORS, ConfigError, format_error_line
 from fedlocal.settings.known_keys import TUNE_KEYS
 from fedlocal.settings.overrides import is_under_any_key, list_overrides
@@ -81,7 +80,7 @@ def _check_needs_no_grid(sweep: Sweep) -> None:
 
 def run_grid_sweep(sweep: Sweep, launcher: Launcher) -> None:
     """Check a grid's jobs before the first of them starts, and launch them."""
-    tuned_keys = read_tuned_keys(sweep)
+    tuned_keys = _read_tuned_keys(sweep)
     jobs, notes = list_jobs(sweep)
     shared = [one for one in jobs[0] if all(one in job for job in jobs)]
     _check_jobs(sweep, jobs, shared)
@@ -94,48 +93,20 @@ def run_grid_sweep(sweep: Sweep, launcher: Launcher) -> None:
     plan = assign_job_folders(jobs, sweep)
     with_all = f", all with {' '.join(one.lstrip('+') for one in shared)}" * bool(shared)
     title = [f"{plan.size} jobs{with_all}"] * (plan.size > 1)
-    show_lines([*title, *plan.lines, *_describe_other_runs(plan.others, shared), *notes])
+    lines = [*title, *plan.lines]
+    if plan.others:
+        listed = ", ".join(
+            f"{run.folder.name} ({' '.join(x for x in run.origin.overrides if x not in shared)})"
+            for run in plan.others[:MAX_LISTED_RUNS]
+        )
+        if len(plan.others) > MAX_LISTED_RUNS:
+            listed += f" and {len(plan.others) - MAX_LISTED_RUNS} more"
+        lines.append(f"other runs remain in the folder and are included in the report: {listed}")
+    show_lines([*lines, *notes])
     launch_plan(sweep, launcher, plan, [*jobs, *(run.origin.overrides for run in plan.others)])
 
 
-def _describe_other_runs(others: Sequence[StoredRun], shared: Collection[str]) -> list[str]:
-    """Return a message on the runs in a sweep's folder that no job asks for, if there are any."""
-    names = [
-        f"{run.folder.name} ({' '.join(x for x in run.origin.overrides if x not in shared)})"
-        for run in others[:MAX_LISTED_RUNS]
-    ]
-    more = f" and {len(others) - MAX_LISTED_RUNS} more" * (len(others) > MAX_LISTED_RUNS)
-    listed = ", ".join(names) + more
-    return [f"other runs remain in the folder and are included in the report: {listed}"] * bool(
-        names
-    )
-
-
-def _check_jobs(sweep: Sweep, jobs: Sequence[Overrides], shared: Sequence[str]) -> None:
-    """Compose enough jobs to check every option and every key, since the first may take hours."""
-    checked = set[str]()
-    grid = {str(one.input_line) for one in sweep.parse_overrides()}
-    typed = {one.partition("=")[0] for one in list_overrides(sweep.cfg)}
-    for job in jobs:
-        if checked.issuperset(forms := [strip_numeric_value(one) for one in job]) and checked:
-            continue
-        checked.update(forms)
-        name = " ".join(one.lstrip("+") for one in job if one not in shared)
-        try:
-            cfg = sweep.loader.load_sweep_config(sweep.cfg, [*job])
-        except COMPOSITION_ERRORS as error:
-            raise ConfigError(f"{name}: " * bool(name) + format_error_line(error)) from error
-        sweeper: Any = OmegaConf.to_container(cfg.hydra.sweeper)
-        own = (sweeper["params"] or {}).items()
-        if ignored := [key for key, one in own if key not in typed and f"{key}={one}" not in grid]:
-            raise ConfigError(
-                f"{name or ' '.join(job)} has its own grid of {', '.join(ignored)}, which this"
-                " sweep would ignore; give one command for each such option, with the same"
-                " hydra.sweep.dir"
-            )
-
-
-def read_tuned_keys(sweep: Sweep) -> list[str]:
+def _read_tuned_keys(sweep: Sweep) -> list[str]:
     """Return the keys of `tune=`; [] for a plain sweep.
 
     Raises:
@@ -169,3 +140,27 @@ def read_tuned_keys(sweep: Sweep) -> list[str]:
     if not has_numbered_folders(sweep):
         raise ConfigError("tune= numbers the folders of its jobs; leave hydra.sweep.subdir out")
     return keys
+
+
+def _check_jobs(sweep: Sweep, jobs: Sequence[Overrides], shared: Sequence[str]) -> None:
+    """Compose enough jobs to check every option and every key, since the first may take hours."""
+    checked = set[str]()
+    grid = {str(one.input_line) for one in sweep.parse_overrides()}
+    typed = {one.partition("=")[0] for one in list_overrides(sweep.cfg)}
+    for job in jobs:
+        if checked.issuperset(forms := [strip_numeric_value(one) for one in job]) and checked:
+            continue
+        checked.update(forms)
+        name = " ".join(one.lstrip("+") for one in job if one not in shared)
+        try:
+            cfg = sweep.loader.load_sweep_config(sweep.cfg, [*job])
+        except COMPOSITION_ERRORS as error:
+            raise ConfigError(f"{name}: " * bool(name) + format_error_line(error)) from error
+        sweeper: Any = OmegaConf.to_container(cfg.hydra.sweeper)
+        own = (sweeper["params"] or {}).items()
+        if ignored := [key for key, one in own if key not in typed and f"{key}={one}" not in grid]:
+            raise ConfigError(
+                f"{name or ' '.join(job)} has its own grid of {', '.join(ignored)}, which this"
+                " sweep would ignore; give one command for each such option, with the same"
+                " hydra.sweep.dir"
+            )

@@ -11,7 +11,6 @@ import pytest
 import torch
 
 from fedlocal.cli.check import cases, report, speed
-from fedlocal.cli.check import report as comparison
 from fedlocal.cli.check.cases import (
     DeviceTestCase,
     list_all_cases,
@@ -66,12 +65,12 @@ def test_a_case_has_the_numbers_of_the_cpu(here, name, float64):
 @pytest.mark.parametrize("name", ["precision=bf16", "precision=tf32"])
 def test_mixed_precision_is_compared_with_float32(here, monkeypatch, name):
     write_synthetic_data_files(here)
-    cpu, run = torch.device("cpu"), comparison._run_in_process
+    cpu, run = torch.device("cpu"), report._run_in_process
     outcome = compare_with_cpu(CASES[name], cpu)
     assert outcome.status == "passed" and (outcome.difference > 0.001 or "tf32" in name)
     # The tolerance still shows steps that are a tenth too short.
     monkeypatch.setattr(
-        comparison, "_run_in_process", lambda line: run(line + " lr=0.45" * (name in line))
+        report, "_run_in_process", lambda line: run(line + " lr=0.45" * (name in line))
     )
     assert compare_with_cpu(CASES[name], cpu).status == "failed"
 
@@ -210,9 +209,7 @@ def test_a_refusal_is_a_failure_and_a_missing_extra_a_skip(check, monkeypatch):
 
 @pytest.mark.parametrize("found", [float("nan"), float("inf")])
 def test_numbers_that_are_not_finite_differ(found):
-    assert comparison._compute_relative_error(torch.tensor([1.0, found]), torch.ones(2)) == float(
-        "inf"
-    )
+    assert report._compute_relative_error(torch.tensor([1.0, found]), torch.ones(2)) == float("inf")
 
 
 def test_an_unknown_device_is_refused(check):
