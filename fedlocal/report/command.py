@@ -114,7 +114,10 @@ def main(arguments: list[str] | None = None) -> None:
         _print_notes([f"warning of {line}" for line in report.warnings])
         _print_notes(list_outdated_comparison_notes(report, out_dir))
         if figure:
-            width = _parse_figure_width(options.width)
+            text = options.width
+            width = FIGURE_WIDTHS.get(text) or (float(text) if is_number(text) else 0.0)
+            if not 2 <= width <= 50:
+                raise ValueError(f"--width must be column, page, or 2 to 50 inches, got {text}")
             design = report.figure_options._replace(panels=options.panel, width=width)
             notes = draw_paper_figure(report.displayed_groups, figure, options.y, options.x, design)
             _print_notes(notes)
@@ -157,14 +160,6 @@ def _print_notes(lines: list[str]) -> None:
 def _parse_comma_list(text: str) -> list[str]:
     """Parse a comma-separated list into its distinct, nonempty items."""
     return [*dict.fromkeys(filter(None, map(str.strip, text.split(","))))]
-
-
-def _parse_figure_width(width: str) -> float:
-    """Parse `--width` ("column", "page" or a number from 2 to 50) into inches."""
-    inches = FIGURE_WIDTHS.get(width) or (float(width) if is_number(width) else 0.0)
-    if not 2 <= inches <= 50:
-        raise ValueError(f"--width must be column, page, or 2 to 50 inches, got {width}")
-    return inches
 
 
 def _build_parser() -> argparse.ArgumentParser:

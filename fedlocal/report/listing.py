@@ -4,7 +4,6 @@ import argparse
 import csv
 import os
 import sys
-from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
 from shutil import get_terminal_size
@@ -77,23 +76,20 @@ def main(arguments: list[str] | None = None) -> None:
         "folders", nargs="*", type=Path, metavar="DIR", help="(outputs and multirun)"
     )
     folders = parser.parse_args(arguments).folders or [Path(name) for name in DEFAULT_FOLDERS]
-    found = (run_folder for folder in folders for run_folder in find_run_folders(folder))
+    found = list[Path]()
+    for folder in folders:
+        for path, subfolders, files in os.walk(folder):
+            if SUMMARY in files or ORIGIN in files or HYDRA_RECORDS in subfolders:
+                subfolders.clear()
+                found.append(Path(path))
+            elif STALE in subfolders:
+                subfolders.remove(STALE)
     runs = sorted(map(read_run_entry, found), reverse=True)
     if not runs:
         searched = ", ".join(map(str, folders))
         print(escape_control_characters(f"fedlocal-runs: no run in {searched}"), file=sys.stderr)
         sys.exit(2)
-    print("\n".join(format_run_list(runs)), flush=True)
-
-
-def find_run_folders(folder: Path) -> Iterator[Path]:
-    """Yield the folders of runs in or below a folder."""
-    for path, subfolders, files in os.walk(folder):
-        if SUMMARY in files or ORIGIN in files or HYDRA_RECORDS in subfolders:
-            subfolders.clear()
-            yield Path(path)
-        elif STALE in subfolders:
-            subfolders.remove(STALE)
+    print("\n".join(_format_run_list(runs)), flush=True)
 
 
 def read_run_entry(folder: Path) -> RunEntry:
@@ -107,7 +103,12 @@ def read_run_entry(folder: Path) -> RunEntry:
             row = _read_last_row(folder)
             state = "failed" if (folder / ERROR).exists() else "interrupted"
             state = "running" if is_folder_locked(folder) else state
-            record = _read_start_settings(folder)
+            if (folder / ORIGIN).exists():
+                record = read_stored("origin", folder / ORIGIN)
+            else:
+                path = folder / HYDRA_RECORDS / "overrides.yaml"
+                typed = yaml.safe_load(path.read_text(encoding="utf-8"))
+                record = upgrade("hydra", {"overrides": typed}, path)
         overrides = to_effective_overrides(
             record.get("overrides") or [], read_effective_setting_changes(record)
         )
@@ -122,10 +123,13 @@ def read_run_entry(folder: Path) -> RunEntry:
     except OSError, ValueError, KeyError, TypeError, AttributeError, yaml.YAMLError:
         name = result = rounds = settings = ""
         state = "damaged"
-    return RunEntry(_read_start_time(folder), name, result, state, rounds, str(folder), settings)
+    # The file that a run writes first tells when it started.
+    files = (folder / one for one in (f"{HYDRA_RECORDS}/overrides.yaml", ORIGIN, SUMMARY))
+    start_time = next(filter(Path.exists, files), folder).stat().st_mtime
+    return RunEntry(start_time, name, result, state, rounds, str(folder), settings)
 
 
-def format_run_list(runs: list[RunEntry]) -> list[str]:
+def _format_run_list(runs: list[RunEntry]) -> list[str]:
     """Return the lines of the table of runs; long settings are cut at the end of the line."""
     line_width = get_terminal_size().columns if sys.stdout.isatty() else PIPED_WIDTH
     dates = [f"{datetime.fromtimestamp(run.start_time):%Y-%m-%d %H:%M}" for run in runs]
@@ -140,23 +144,6 @@ def format_run_list(runs: list[RunEntry]) -> list[str]:
     max_length = max(MIN_SETTINGS_WIDTH, line_width - sum(len(column[0]) + 2 for column in padded))
     cut = [text if len(text) <= max_length else f"{text[: max_length - 1]}…" for text in settings]
     return ["  ".join(row).rstrip() for row in zip(*padded, cut, strict=True)]
-
-
-def _read_start_settings(folder: Path) -> dict[str, Any]:
-    """Read the settings that a run stored at its start, or else only Hydra's overrides."""
-    origin = folder / ORIGIN
-    if origin.exists():
-        return read_stored("origin", origin)
-    path = folder / HYDRA_RECORDS / "overrides.yaml"
-    return upgrade("hydra", {"overrides": yaml.safe_load(path.read_text(encoding="utf-8"))}, path)
-
-
-def _read_start_time(folder: Path) -> float:
-    """Return a run's start as a Unix time: the modification time of the file it writes first."""
-    for name in (f"{HYDRA_RECORDS}/overrides.yaml", ORIGIN, SUMMARY):
-        if (folder / name).exists():
-            return (folder / name).stat().st_mtime
-    return folder.stat().st_mtime
 
 
 def _read_last_row(folder: Path) -> dict[str, Any]:

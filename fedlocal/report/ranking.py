@@ -136,7 +136,7 @@ def build_answer(report: Report) -> Answer:
     target, keys, conditions = ranking = rank_configurations(report)
     outcomes = list[list[str]]()
     for entries in conditions:
-        first, *warnings = describe_outcome(entries, keys.method_keys, target.metric, names)
+        first, *warnings = _describe_outcome(entries, keys.method_keys, target.metric, names)
         condition = names.format_settings(entries[0].group.settings, keys.conditions)
         outcomes.append([f"[{condition}] " * bool(condition) + first, *warnings])
     level = names.format_metric_value(target.metric, target.value)
@@ -159,7 +159,13 @@ def _tabulate_ranking(report: Report, ranking: Ranking) -> Table:
     else:
         columns = [_build_best_score_column(entries, ranking.target, names)]
     if any(entry.missed_runs for entry in entries):
-        columns.append(Column.from_texts("reached", map(_count_hits, entries)))
+        texts = list[str]()
+        for entry in entries:
+            size = entry.group.size
+            hits = f"{size - len(entry.missed_runs)} of {size}"
+            diverged = sum(run.diverged for run in entry.group.runs)
+            texts.append(f"{hits}, {diverged} diverged" if diverged else hits)
+        columns.append(Column.from_texts("reached", texts))
     table = Table([x for x in settings if not x.is_constant], columns, [], list_breaks(blocks))
     notes = explain_deviations(table, describe_seeds_and_folds(report.groups)) * has_times
     if table.has_bold_cells:
@@ -196,14 +202,7 @@ def _build_best_score_column(entries: list[Entry], target: Target, names: Displa
     return Column.from_texts(f"best {names.format_heading(target.metric)} of a run", texts)
 
 
-def _count_hits(entry: Entry) -> str:
-    """Return a text such as "2 of 3", and say if runs diverged."""
-    size = entry.group.size
-    diverged = sum(run.diverged for run in entry.group.runs)
-    return f"{size - len(entry.missed_runs)} of {size}" + f", {diverged} diverged" * bool(diverged)
-
-
-def describe_outcome(
+def _describe_outcome(
     entries: list[Entry], keys: list[str], metric: str, names: DisplayNames
 ) -> list[str]:
     """Return the sentences on the winner among a condition's entries, and then any warnings."""
@@ -216,7 +215,11 @@ def describe_outcome(
             " run the sweep with this target."
         )
     if not leaders:
-        return [_explain_missing_winner(entries), *stopped]
+        if any(not one.missed_runs for one in entries):
+            return ["No finished configuration has a time to the target.", *stopped]
+        has_hit = any(row is not None for one in entries for row in one.rows)
+        scope = " in all of its runs" * has_hit
+        return [f"No configuration reached the target{scope}.", *stopped]
     winner, *rivals = leaders
     name = _format_name(winner, keys, names)
     seconds = f"{format_number(winner.seconds.mean)} s"
@@ -235,13 +238,6 @@ def describe_outcome(
             " might win with more steps."
         )
     return sentences
-
-
-def _explain_missing_winner(entries: list[Entry]) -> str:
-    if any(not one.missed_runs for one in entries):
-        return "No finished configuration has a time to the target."
-    has_hit = any(row is not None for one in entries for row in one.rows)
-    return f"No configuration reached the target{' in all of its runs' * has_hit}."
 
 
 def _format_name(entry: Entry, keys: list[str], names: DisplayNames) -> str:

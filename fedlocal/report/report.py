@@ -7,8 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.report.analysis import metrics, tuning
-from fedlocal.report.analysis.clocks import describe_time_source
-from fedlocal.report.analysis.metrics import AXES, read_selected_scores
+from fedlocal.report.analysis.clocks import describe_time_source, retime_runs
 from fedlocal.report.analysis.predictions import split_groups_by_test_client
 from fedlocal.report.analysis.results import (
     TARGET_COSTS,
@@ -24,8 +23,6 @@ from fedlocal.report.figures.layout import FigureOptions, Palette, build_palette
 from fedlocal.report.names import DisplayNames, name_own_methods, parse_labels
 from fedlocal.report.notes import protocols
 from fedlocal.report.notes import runs as run_notes
-from fedlocal.report.notes.protocols import note_identical_weights, note_unapplied_keys
-from fedlocal.report.notes.runs import note_provenance, note_superseded_rules
 from fedlocal.report.runs import FinishedRun, add_to_summary
 from fedlocal.report.selection import baselines, versions
 from fedlocal.report.selection.columns import (
@@ -41,7 +38,6 @@ from fedlocal.report.selection.groups import (
     list_settings,
     mark_missing_runs,
 )
-from fedlocal.report.selection.versions import drop_unused_round_limits, mark_original_lengths
 from fedlocal.report.settings import REPEAT
 from fedlocal.report.tabular.published import PublishedComparison, compare_with_published
 from fedlocal.settings.overrides import is_under_any_key
@@ -173,11 +169,11 @@ class Report:
         return [
             *run_notes.note_grown_losses(self.runs),
             *run_notes.note_lost_clients(self.runs),
-            *note_superseded_rules(self.groups),
-            *note_unapplied_keys(self.runs),
-            *note_identical_weights(self.runs),
+            *run_notes.note_superseded_rules(self.groups),
+            *protocols.note_unapplied_keys(self.runs),
+            *protocols.note_identical_weights(self.runs),
             *list_budget_notes(self.runs),
-            *note_provenance([group for group in self.groups if group.is_finished]),
+            *run_notes.note_provenance([group for group in self.groups if group.is_finished]),
             *protocols.note_unequal_conditions(list_settings(groups), keys, self.names),
             *protocols.note_unequal_training(
                 [x for x in groups if x.is_finished], keys, self.names, with_length
@@ -197,10 +193,10 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     """
     palette = options.palette or build_palette(runs)
     runs, notes = _prepare_runs(runs, options)
-    runs, compared, length_notes = mark_original_lengths(runs, options.compared)
+    runs, compared, length_notes = versions.mark_original_lengths(runs, options.compared)
     tuned_keys, choices = tuning.read_stored_choices(runs)
     runs, rule_keys = versions.mark_superseded_rules(runs, options.best)
-    uncapped, limit_notes = drop_unused_round_limits(
+    uncapped, limit_notes = versions.drop_unused_round_limits(
         baselines.list_baselines_under_their_jobs(runs)
     )
     notes += length_notes + limit_notes
@@ -248,13 +244,11 @@ def _prepare_runs(
     runs: list[FinishedRun], options: ReportOptions
 ) -> tuple[list[FinishedRun], list[str]]:
     """Give the runs their reported scores and times, and mark their versions; also return notes."""
-    runs = [add_to_summary(run, read_selected_scores(run.summary, run.history)) for run in runs]
+    selected = (metrics.read_selected_scores(run.summary, run.history) for run in runs)
+    runs = [*map(add_to_summary, runs, selected, strict=True)]
     runs = [*map(baselines.hide_derived_keys, runs)]
     clock_notes = list[str]()
     if options.clock:
-        # A clock imports torch.
-        from fedlocal.report.analysis.clocks import retime_runs
-
         runs, clock_notes = retime_runs(runs, options.clock)
     runs, metric_notes = metrics.drop_incomparable_metrics(mark_per_strategy_keys(runs))
     runs, data_notes = versions.mark_data_versions(
@@ -284,7 +278,7 @@ def _build_display_names(
     runs: list[FinishedRun], groups: list[Group], label_arguments: Sequence[str], percent: bool
 ) -> DisplayNames:
     names = name_own_methods(runs)
-    allowed = {*names.own_methods, *names.own_methods.values(), *AXES, *TARGET_COSTS}
+    allowed = {*names.own_methods, *names.own_methods.values(), *metrics.AXES, *TARGET_COSTS}
     if label_arguments:
         allowed.update(Results(groups).list_measures(None))
         parts = list_settings(split_groups_by_test_client(groups))
@@ -315,8 +309,7 @@ def _choose_target(groups: list[Group], requested: float | None) -> tuple[Target
     # A run that ended at its goal might have reached more.
     goal = find_common_target(groups)
     has_accuracy = automatic is not None or any(group.diverged for group in groups)
-    if goal and (
-        goal.metric != metrics.choose_accuracy_metric(groups) or (goal.value and has_accuracy)
-    ):
+    is_accuracy = goal and goal.metric == metrics.choose_accuracy_metric(groups)
+    if goal and (not is_accuracy or (goal.value and has_accuracy)):
         return goal, "goal.target of the runs"
     return automatic, AUTOMATIC_TARGET

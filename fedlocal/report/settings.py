@@ -150,7 +150,13 @@ def build_labels_from_settings(
     for name in {row.get(NAME, "") for row in rows} - {""}:
         named = [row for row in rows if row[NAME] == name]
         keys_by_name[name] = {NAME, *REPORT_KEYS, *list_varied_keys(named)}
-    implying_options = {key: _find_options_with_one_import_path(rows, key) for key in keys}
+    # For each key `GROUP._target_`, the options of GROUP that occur with only one path.
+    implying_options = {key: set[str]() for key in keys}
+    for key in keys:
+        group, _, last = key.rpartition(".")
+        if last == "_target_" and group in rows[0]:
+            paths = Counter(option for option, _ in group_rows(rows, [group, key]))
+            implying_options[key] = {option for option, count in paths.items() if count == 1}
     texts = {key: _shorten_numbers({row[key] for row in rows}) for key in keys}
 
     def build_label(row: Settings) -> str:
@@ -170,15 +176,6 @@ def abridge_list(texts: Sequence[str]) -> str:
     if len(texts) <= MAX_LISTED:
         return ", ".join(texts)
     return f"{', '.join(texts[: MAX_LISTED - 1])} and {len(texts) - MAX_LISTED + 1} more"
-
-
-def _find_options_with_one_import_path(rows: Sequence[Settings], key: str) -> set[str]:
-    """For a key `GROUP._target_`, return the options of GROUP that occur with only one path."""
-    group, _, last = key.rpartition(".")
-    if last != "_target_" or group not in rows[0]:
-        return set()
-    paths = Counter(option for option, _ in group_rows(rows, [group, key]))
-    return {option for option, count in paths.items() if count == 1}
 
 
 def _shorten_numbers(values: set[str]) -> dict[str, str]:

@@ -82,7 +82,10 @@ def show_table(table: Table, repeats_all_settings: bool = True) -> None:
                 escape_rich(heading), justify="right", overflow="fold", min_width=min_width
             )
         # Rich would strip the spaces that stand for marks before it aligns a cell.
-        padded = [*map(_align_right, results[:count])]
+        padded = list[list[str]]()
+        for texts in results[:count]:
+            width = _measure_width(texts)
+            padded.append([" " * (width - cell_len(text)) + text for text in texts])
         for heading, *_ in padded:
             part.add_column(escape_rich(heading), no_wrap=True)
         for cells in [*zip(*settings, *padded, strict=True)][1:]:
@@ -98,11 +101,6 @@ def _list_texts(column: Column) -> list[str]:
     width = _measure_width(marks)
     cells = (x.text + mark.ljust(width) for x, mark in zip(column.cells, marks, strict=True))
     return [*map(escape_control_characters, [column.heading, *cells])]
-
-
-def _align_right(texts: list[str]) -> list[str]:
-    width = _measure_width(texts)
-    return [" " * (width - cell_len(text)) + text for text in texts]
 
 
 def _measure_width(texts: Sequence[str]) -> int:

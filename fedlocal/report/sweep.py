@@ -48,7 +48,7 @@ class SweepReport(Callback):
                 print(escape_control_characters(f"fedlocal: {note}"), file=sys.stderr)
             # First the table: the figures take a few seconds.
             show_report(report, folder)
-            show_failed_jobs(folder / FAILED)
+            _show_failed_jobs(folder / FAILED)
             show_winner_command(report)
             try:
                 update_report(report, folder)
@@ -58,10 +58,10 @@ class SweepReport(Callback):
                 sys.exit(2)
         elif "submitit_folder" in config.hydra.launcher:
             # Its jobs have printed their errors into their own files.
-            show_failed_jobs(folder / FAILED)
+            _show_failed_jobs(folder / FAILED)
 
 
-def show_failed_jobs(file: Path) -> None:
+def _show_failed_jobs(file: Path) -> None:
     """Print the failed jobs listed in a sweep's failed.txt to stderr, sorted by job number.
 
     This repeats their errors, which may have scrolled far above the table of results.

@@ -205,7 +205,17 @@ def show_report(report: Report, folder: Path) -> None:
         show_table(build_paper_tables(report).results)
     show_published_comparisons(report.published_comparisons, names)
     if report.has_stated_target:
-        _show_ranking(report, folder, [] if shows_final_values else report.ranking_notes)
+        notes = [] if shows_final_values else report.ranking_notes
+        answer = build_answer(report)
+        if len(answer.outcomes) > MAX_RANKED_CONDITIONS:
+            title = f"{answer.title}, is in {folder / 'target.md'}. The winners:"
+            # No cell is shown, and so no mark needs its note.
+            notes = [note for note in notes if not note.startswith(Caveat.GROWN_LOSS.mark)]
+            show_lines([*notes, title, *answer.conclusions])
+        else:
+            show_lines([f"{answer.title}:"])
+            show_table(answer.table.add_notes(notes))
+            show_lines([*chain.from_iterable(answer.outcomes), answer.clock])
     if report.tuned_keys:
         print("Chosen values:")
         show_table(build_chosen_table(report))
@@ -213,25 +223,6 @@ def show_report(report: Report, folder: Path) -> None:
     if shows_runs:
         show_lines(note_implied_keys(report.groups, report.implied_keys, names))
         show_lines(report.run_table_notes)
-
-
-def show_winner_command(report: Report) -> None:
-    """Print the command of the fastest configuration, if the report has a single one."""
-    if report.has_stated_target and (command := format_winner_command(report)):
-        show_lines(["To run the fastest:", command])
-
-
-def _show_ranking(report: Report, folder: Path, notes: list[str]) -> None:
-    answer = build_answer(report)
-    if len(answer.outcomes) > MAX_RANKED_CONDITIONS:
-        title = f"{answer.title}, is in {folder / 'target.md'}. The winners:"
-        # No cell is shown, and so no mark needs its note.
-        notes = [note for note in notes if not note.startswith(Caveat.GROWN_LOSS.mark)]
-        show_lines([*notes, title, *answer.conclusions])
-    else:
-        show_lines([f"{answer.title}:"])
-        show_table(answer.table.add_notes(notes))
-        show_lines([*chain.from_iterable(answer.outcomes), answer.clock])
 
 
 def _describe_shared_settings(shared: Row, run_count: int) -> str:
@@ -253,13 +244,15 @@ def _describe_shared_settings(shared: Row, run_count: int) -> str:
     return f"all runs: {text}" if text and run_count > 1 else text
 
 
-def format_winner_command(report: Report) -> str:
-    """Return the command; "" without a single condition and a winner from the command line."""
+def show_winner_command(report: Report) -> None:
+    """Print the command of the fastest configuration, if there is one condition and a command."""
+    if not report.has_stated_target:
+        return
     target, _, ((winner, *_), *other_conditions) = rank_configurations(report)
     runs = winner.group.runs
     has_commands = all((run.folder / ORIGIN).exists() for run in runs)
     if other_conditions or not winner.can_win or not has_commands:
-        return ""
+        return
     first, *others = (_list_overrides(run, report.options.clock or {}) for run in runs)
     goal = [f"goal.target={float(target.value)}"]
     if runs[0].get_setting("goal.metric") != target.metric:
@@ -272,7 +265,7 @@ def format_winner_command(report: Report) -> str:
     search_path = list[str]()
     with suppress(KeyError, TypeError):
         search_path = read_search_path(read_hydra_yaml(runs[0].folder, "hydra")["hydra"])
-    return format_command(["fedlocal", *shared, *goal, *search_path])
+    show_lines(["To run the fastest:", format_command(["fedlocal", *shared, *goal, *search_path])])
 
 
 def _list_overrides(run: FinishedRun, clock_changes: Mapping[str, Any]) -> list[str]:

@@ -132,13 +132,28 @@ def fit_clock(runs: list[RunTiming]) -> FittedClock:
     measured = np.array([run.seconds for run in runs])
     longest_run = max(runs, key=lambda run: run.steps)
 
+    def build_clock(scaled_terms: FloatArray) -> FittedClock:
+        *per_encoding, per_round, per_byte, per_step = (scaled_terms / scales).tolist()
+        return FittedClock(
+            runtime=longest_run.runtime,
+            processes=longest_run.processes,
+            model=longest_run.workload.model,
+            batch_size=longest_run.workload.batch_size,
+            clients=longest_run.workload.clients,
+            step=longest_run.workload.step,
+            seconds_per_round=per_round,
+            seconds_per_step=per_step,
+            bandwidth_bytes=1 / max(per_byte, 1 / MAX_BANDWIDTH),
+            seconds_per_encoding=dict(zip(compressors, per_encoding, strict=True)),
+        )
+
     def compute_errors(scaled_terms: FloatArray) -> FloatArray:
-        clock = _build_fitted_clock(longest_run, compressors, scaled_terms / scales)
+        clock = build_clock(scaled_terms)
         return np.array([predict_round_seconds(clock, run) for run in runs]) / measured - 1
 
     start, _ = nnls(design / measured[:, None], np.ones(len(runs)))
     solution = least_squares(compute_errors, start, bounds=(0, np.inf), method="dogbox")
-    return _build_fitted_clock(longest_run, compressors, solution.x / scales)
+    return build_clock(solution.x)
 
 
 def _is_training_only_round(row: dict[str, Any]) -> bool:
@@ -177,25 +192,6 @@ def _build_timing_features(run: RunTiming, compressors: list[str]) -> list[float
         fmean(load.early_bytes + load.late_bytes for load in run.loads),
         run.steps,
     ]
-
-
-def _build_fitted_clock(
-    run: RunTiming, compressors: list[str], coefficients: FloatArray
-) -> FittedClock:
-    """Build the clock of a run's processes from the seconds per unit of each timing feature."""
-    *per_encoding, per_round, per_byte, per_step = coefficients.tolist()
-    return FittedClock(
-        runtime=run.runtime,
-        processes=run.processes,
-        model=run.workload.model,
-        batch_size=run.workload.batch_size,
-        clients=run.workload.clients,
-        step=run.workload.step,
-        seconds_per_round=per_round,
-        seconds_per_step=per_step,
-        bandwidth_bytes=1 / max(per_byte, 1 / MAX_BANDWIDTH),
-        seconds_per_encoding=dict(zip(compressors, per_encoding, strict=True)),
-    )
 
 
 def _suggest_missing_runs(

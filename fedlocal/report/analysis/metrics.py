@@ -1,7 +1,5 @@
 """The metrics of runs: their names, final values and curves, and which of them are comparable.
 
-Choose metrics by which runs can be compared: with personalized models, and in a file's units.
-
 The `test_*` and `validation_*` of a personalized run are mean scores of the clients' models, or the
 scores of one model that stands for them. Neither is comparable with the scores of a global model.
 The mean of the clients' accuracies, each on that client's test examples, is comparable.
@@ -135,7 +133,7 @@ def is_evaluation_metric(key: str) -> bool:
     return _EVALUATION_METRIC.fullmatch(key) is not None
 
 
-def is_score(key: str) -> bool:
+def _is_score(key: str) -> bool:
     """Return whether a column scores a round's model, unlike a cost that the run accumulates."""
     return key.startswith(("train_", "test_", "validation_", "client_", "personal_"))
 
@@ -166,7 +164,7 @@ def read_selected_scores(summary: Mapping[str, Any], history: Sequence[Row]) -> 
     """Return the scores of a run's best round; {} if it selects none, or has diverged."""
     selected = None if summary.get("divergence") else summary.get("best_round")
     row = history[selected - 1] if selected and selected <= len(history) else {}
-    return {key: value for key, value in row.items() if is_score(key) and value is not None}
+    return {key: value for key, value in row.items() if _is_score(key) and value is not None}
 
 
 def get_last_value(run: FinishedRun, metric: str) -> float:
@@ -175,7 +173,7 @@ def get_last_value(run: FinishedRun, metric: str) -> float:
     The scores of a run that selects a round end with that round. The `best_*` metrics exist only in
     the summary.
     """
-    end = run.summary.get("best_round") if is_score(metric) and not run.diverged else None
+    end = run.summary.get("best_round") if _is_score(metric) and not run.diverged else None
     rows = [run.summary, *run.history[:end]][::-1]
     return next((row[metric] for row in rows if row.get(metric) is not None), nan)
 

@@ -40,6 +40,36 @@ TARGET_COSTS = {"rounds": "rounds", "steps": "local_steps", "bytes": "bytes", "s
 BUDGET_TOLERANCE = 0.1
 
 
+class Target(NamedTuple):
+    """A value that runs should reach.
+
+    Attributes:
+        metric: The column of the metric.
+        value: The value.
+        sign: 1 if larger values are better, and -1 if smaller ones are.
+    """
+
+    metric: str
+    value: float
+    sign: int = 1
+
+    def find_row(self, run: FinishedRun) -> Row | None:
+        """Return a run's first row at the target; None if it missed it, or diverged at any time."""
+        rows = (row for row in run.history if row.get(self.metric) is not None)
+        reached = (row for row in rows if self.sign * row[self.metric] >= self.sign * self.value)
+        return None if run.diverged else next(reached, None)
+
+    def count_hits(self, group: Group) -> int | None:
+        """Count the runs that reach the target; None if none has measured its metric."""
+        if not any(list_logged_values(run, self.metric) for run in group.runs):
+            return None
+        return sum(self.find_row(run) is not None for run in group.runs)
+
+    def list_costs(self, runs: Sequence[FinishedRun], cost: str) -> list[float | None]:
+        """Return one of the `TARGET_COSTS` for each run; None where it missed the target."""
+        return [read_cost(run, self.find_row(run), cost) for run in runs]
+
+
 class Measure(NamedTuple):
     """The quantity in a column: a final value, or with a target one of the `TARGET_COSTS`."""
 
@@ -97,9 +127,8 @@ class Results:
                 sample = sample._replace(caveats=sample.caveats - of_choice)
             budget = read_cost_budget(group.runs[0])
             # The column of a budget shows only how far the last round has passed it.
-            if (budget and budget.column == name) or any(
-                map(has_ended_far_from_budget, group.runs)
-            ):
+            is_budget = budget and budget.column == name
+            if is_budget or any(map(has_ended_far_from_budget, group.runs)):
                 sample = sample._replace(is_rankable=False)
             samples.append(sample)
         return samples
@@ -183,36 +212,6 @@ def explain_unknown_direction(metric: str) -> str:
         f"{metric} is not ranked, since its name does not say whether larger values are better;"
         f" give --maximize {metric} or --minimize {metric}"
     )
-
-
-class Target(NamedTuple):
-    """A value that runs should reach.
-
-    Attributes:
-        metric: The column of the metric.
-        value: The value.
-        sign: 1 if larger values are better, and -1 if smaller ones are.
-    """
-
-    metric: str
-    value: float
-    sign: int = 1
-
-    def find_row(self, run: FinishedRun) -> Row | None:
-        """Return a run's first row at the target; None if it missed it, or diverged at any time."""
-        rows = (row for row in run.history if row.get(self.metric) is not None)
-        reached = (row for row in rows if self.sign * row[self.metric] >= self.sign * self.value)
-        return None if run.diverged else next(reached, None)
-
-    def count_hits(self, group: Group) -> int | None:
-        """Count the runs that reach the target; None if none has measured its metric."""
-        if not any(list_logged_values(run, self.metric) for run in group.runs):
-            return None
-        return sum(self.find_row(run) is not None for run in group.runs)
-
-    def list_costs(self, runs: Sequence[FinishedRun], cost: str) -> list[float | None]:
-        """Return one of the `TARGET_COSTS` for each run; None where it missed the target."""
-        return [read_cost(run, self.find_row(run), cost) for run in runs]
 
 
 def read_cost(run: FinishedRun, row: Row | None, cost: str) -> float | None:

@@ -87,6 +87,104 @@ class Plot(NamedTuple):
     panels: Sequence[str] = ()
 
 
+class Palette(NamedTuple):
+    """The colors of the methods in all runs of a report, including those that `--only` leaves out.
+
+    Attributes:
+        key: The setting that names the methods; "" if there is none.
+        colors: The index of each method's color.
+        own: The methods that the user has written, if there are also others.
+        conditions: The keys that define a condition in these runs.
+    """
+
+    key: str = ""
+    colors: Mapping[str, int] = MappingProxyType({})
+    own: frozenset[str] = frozenset()
+    conditions: Sequence[str] = ()
+
+    def choose_colors(self, rows: Sequence[Settings]) -> list[int]:
+        """Return a color for each line. A method's second line gets one that no method has."""
+        free = dict(self.colors)
+        spare = (index for index in count() if index not in self.colors.values())
+        methods = (row.get(self.key, "") for row in rows)
+        return [free.pop(method) if method in free else next(spare) for method in methods]
+
+
+class FigureOptions(NamedTuple):
+    """The user's options for a figure.
+
+    Attributes:
+        panels: Keys whose values each get a panel. A crowded figure is split by further keys.
+        width: Width of the figure in inches.
+        names: Display names of methods, settings and metrics.
+        compared: Keys that identify the compared methods, which get different colors.
+        palette: The colors of the methods.
+    """
+
+    panels: Sequence[str] = ()
+    width: float = 7.0
+    names: DisplayNames = DEFAULT_NAMES
+    compared: Sequence[str] = ()
+    palette: Palette = Palette()
+
+
+DEFAULT_FIGURE_OPTIONS = FigureOptions()
+
+
+class LineStyle(NamedTuple):
+    """The numbers of a line's color and dashes within its figure, and the title of its panel."""
+
+    color: int
+    dashes: int = 0
+    panel: str = ""
+
+
+class FigureStyles(NamedTuple):
+    """The styles of all lines of a figure, with the labels for its legend and panels.
+
+    Attributes:
+        line_styles: Style of each line.
+        color_labels: Label of each color.
+        dash_labels: Label of each dash pattern; [""] if dashes encode no setting.
+        panels: Titles of the panels.
+        columns: Panels per row if two or more settings have panels; else 0.
+        slots: The index of each color among `COLORS`, which repeat with other dashes.
+        own_colors: The colors of the user's own methods.
+    """
+
+    line_styles: list[LineStyle]
+    color_labels: list[str]
+    dash_labels: list[str]
+    panels: list[str]
+    columns: int
+    slots: Sequence[int]
+    own_colors: Collection[int]
+
+    def get_color(self, style: LineStyle) -> str:
+        """Return the color of a line as a hex code."""
+        return COLORS[self.slots[style.color] % len(COLORS)]
+
+    def get_dashes(self, style: LineStyle) -> tuple[float, ...]:
+        """Return the dash pattern of a line."""
+        return DASHES[(style.dashes + self.slots[style.color] // len(COLORS)) % len(DASHES)]
+
+    def choose_width(self, style: LineStyle, for_paper: bool = False) -> float:
+        """Return the width of a line in points.
+
+        On a screen, lines that are drawn earlier are wider, and so show under an identical one.
+        """
+        if style.color in self.own_colors:
+            return OWN_LINE_WIDTH + 0.6 * (not for_paper)
+        colors = len(self.color_labels)
+        screen_width = 1.2 + min(0.6, 1.2 / colors) * (colors - 1 - style.color)
+        return PAPER_LINE_WIDTH if for_paper else screen_width
+
+    def format_label(self, style: LineStyle) -> str:
+        """Return the label of a line within its panel."""
+        parts = self.color_labels[style.color], self.dash_labels[style.dashes]
+        return ", ".join(filter(None, parts))
+
+
 class PlotLine(NamedTuple):
     """A curve with its style, the place of its cross if it diverged, and whether it is in view."""
 
@@ -205,104 +303,6 @@ def _find_loss_range(curves: Sequence[Series]) -> tuple[float, float] | None:
         return None
     in_view = [point for points in kept for point in points]
     return min(low for _, low, _ in in_view), max(high for *_, high in in_view)
-
-
-class Palette(NamedTuple):
-    """The colors of the methods in all runs of a report, including those that `--only` leaves out.
-
-    Attributes:
-        key: The setting that names the methods; "" if there is none.
-        colors: The index of each method's color.
-        own: The methods that the user has written, if there are also others.
-        conditions: The keys that define a condition in these runs.
-    """
-
-    key: str = ""
-    colors: Mapping[str, int] = MappingProxyType({})
-    own: frozenset[str] = frozenset()
-    conditions: Sequence[str] = ()
-
-    def choose_colors(self, rows: Sequence[Settings]) -> list[int]:
-        """Return a color for each line. A method's second line gets one that no method has."""
-        free = dict(self.colors)
-        spare = (index for index in count() if index not in self.colors.values())
-        methods = (row.get(self.key, "") for row in rows)
-        return [free.pop(method) if method in free else next(spare) for method in methods]
-
-
-class FigureOptions(NamedTuple):
-    """The user's options for a figure.
-
-    Attributes:
-        panels: Keys whose values each get a panel. A crowded figure is split by further keys.
-        width: Width of the figure in inches.
-        names: Display names of methods, settings and metrics.
-        compared: Keys that identify the compared methods, which get different colors.
-        palette: The colors of the methods.
-    """
-
-    panels: Sequence[str] = ()
-    width: float = 7.0
-    names: DisplayNames = DEFAULT_NAMES
-    compared: Sequence[str] = ()
-    palette: Palette = Palette()
-
-
-DEFAULT_FIGURE_OPTIONS = FigureOptions()
-
-
-class LineStyle(NamedTuple):
-    """The numbers of a line's color and dashes within its figure, and the title of its panel."""
-
-    color: int
-    dashes: int = 0
-    panel: str = ""
-
-
-class FigureStyles(NamedTuple):
-    """The styles of all lines of a figure, with the labels for its legend and panels.
-
-    Attributes:
-        line_styles: Style of each line.
-        color_labels: Label of each color.
-        dash_labels: Label of each dash pattern; [""] if dashes encode no setting.
-        panels: Titles of the panels.
-        columns: Panels per row if two or more settings have panels; else 0.
-        slots: The index of each color among `COLORS`, which repeat with other dashes.
-        own_colors: The colors of the user's own methods.
-    """
-
-    line_styles: list[LineStyle]
-    color_labels: list[str]
-    dash_labels: list[str]
-    panels: list[str]
-    columns: int
-    slots: Sequence[int]
-    own_colors: Collection[int]
-
-    def get_color(self, style: LineStyle) -> str:
-        """Return the color of a line as a hex code."""
-        return COLORS[self.slots[style.color] % len(COLORS)]
-
-    def get_dashes(self, style: LineStyle) -> tuple[float, ...]:
-        """Return the dash pattern of a line."""
-        return DASHES[(style.dashes + self.slots[style.color] // len(COLORS)) % len(DASHES)]
-
-    def choose_width(self, style: LineStyle, for_paper: bool = False) -> float:
-        """Return the width of a line in points.
-
-        On a screen, lines that are drawn earlier are wider, and so show under an identical one.
-        """
-        if style.color in self.own_colors:
-            return OWN_LINE_WIDTH + 0.6 * (not for_paper)
-        colors = len(self.color_labels)
-        screen_width = 1.2 + min(0.6, 1.2 / colors) * (colors - 1 - style.color)
-        return PAPER_LINE_WIDTH if for_paper else screen_width
-
-    def format_label(self, style: LineStyle) -> str:
-        """Return the label of a line within its panel."""
-        parts = self.color_labels[style.color], self.dash_labels[style.dashes]
-        return ", ".join(filter(None, parts))
 
 
 def build_palette(runs: Sequence[FinishedRun]) -> Palette:

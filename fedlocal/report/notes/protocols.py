@@ -89,27 +89,116 @@ _NON_TRAINING_KEYS = (
 _MODEL = "final model"
 
 
-class LoggedRates:
-    """The running sum of a run's learning rates, in units of its base learning rate."""
+def note_repeated_groups(groups: Sequence[Group], names: DisplayNames) -> list[str]:
+    """Return notes on the runs that a table shows under each value of a key that they ignore."""
+    first_settings = dict[int, Settings]()
+    notes = dict[str, None]()
+    for group in groups:
+        settings = first_settings.setdefault(id(group.runs), group.settings)
+        if keys := [key for key in settings if settings[key] != group.settings[key]]:
+            method = names.format_value(STRATEGY, group.runs[0].get_setting(STRATEGY))
+            key = names.format_keys(keys)[keys[0]]
+            notes[f"The same runs of {method} are shown for each value of {key}."] = None
+    return [*notes]
 
-    def __init__(self, run: FinishedRun) -> None:
-        base, self.schedule = describe_learning_rate(run)
-        rows = [row for row in run.history if row.get("lr") is not None]
-        rates = np.array([row["lr"] for row in rows], float)
-        self.is_constant = bool(np.allclose(rates, rates[:1], atol=0))
-        self.steps: FloatArray = np.array([0, *(row["local_steps"] for row in rows)], float)
-        unit = float(base) if is_number(base) else 1.0
-        self.sums: FloatArray = np.cumsum([0, *(rates * np.diff(self.steps))]) / (unit or 1.0)
 
-    def differ_from(self, other: LoggedRates) -> bool:
-        """Return whether two runs differ in their learning rates, over the steps that both took."""
-        if self.is_constant and other.is_constant:
-            return False
-        end = min(self.steps[-1], other.steps[-1])
-        # A run logs one mean for each round, so the longer rounds limit the comparison.
-        steps = min((run.steps[run.steps <= end] for run in (self, other)), key=len)
-        sums = np.array([np.interp(steps, run.steps, run.sums) for run in (self, other)])
-        return bool(np.ptp(sums, axis=0).max() > _RATE_TOLERANCE * sums.max())
+def note_implied_keys(
+    groups: Sequence[Group], keys: Iterable[str], names: DisplayNames
+) -> Iterator[str]:
+    """Yield a note with the values of the keys that get no column, by method if possible."""
+    methods = [names.format_value(STRATEGY, one.runs[0].get_setting(STRATEGY)) for one in groups]
+    parts = list[str]()
+    for key in keys:
+        values = [group.all_settings[key] for group in groups]
+        text = abridge_list([*filter(None, dict.fromkeys(values))])
+        if len({*zip(methods, values, strict=True)}) == len({*methods}):
+            text = _format_values_with_methods(methods, values)
+        parts.append(f"{key}: {text}")
+    if parts:
+        yield f"Other settings determine {'; '.join(parts)}. --columns KEY adds such a column."
+
+
+def note_unapplied_keys(runs: Sequence[FinishedRun]) -> Iterator[str]:
+    """Yield a note on stated keys that some options lack, as a strategy may `strategy.momentum`."""
+    per_strategy = runs[0].get_setting(PER_STRATEGY).split(",")
+    stated = list_stated_keys(runs)
+    # Hydra's record lists the keys of an experiment file that a run's options lack.
+    of_experiments = (run for run in runs if run.summary.get("choices", {}).get("experiment"))
+    dropped = list[str]()
+    for run in {str(run.summary["choices"]): run for run in of_experiments}.values():
+        record = read_hydra_yaml(run.folder, "hydra") or {}
+        dropped += record.get("hydra", {}).get("runtime", {}).get("dropped_keys", ())
+    parts = [
+        f"{', '.join(options)} did not get {key}"
+        for key in dict.fromkeys(stated + dropped)
+        if "." in key and not key.endswith("_") and key not in per_strategy
+        if (options := _list_options_without_key(runs, key, stated))
+    ]
+    if parts:
+        yield f"Not every option has every key: {'; '.join(parts)}."
+
+
+def _list_options_without_key(
+    runs: Sequence[FinishedRun], key: str, stated_keys: Sequence[str]
+) -> list[str]:
+    """Return texts such as "strategy=fedavg", from the first group that tells who lacks `key`."""
+    lacking = [run for run in runs if not _has_key(run, key)]
+    having = [run for run in runs if _has_key(run, key)]
+    own_groups = [one for one in stated_keys if one.partition("@")[0] == key.partition(".")[0]]
+    # An option may select that of another group, as a strategy selects its uplink.
+    for group in (own_groups or stated_keys) if having else ():
+        chosen = (run for run in lacking if group in run.summary.get("choices", ()))
+        options = dict.fromkeys(run.get_setting(group) for run in chosen if group in run.stated)
+        if options and options.keys().isdisjoint(run.get_setting(group) for run in having):
+            return [f"{group}={option}" for option in options]
+    return []
+
+
+def _has_key(run: FinishedRun, key: str) -> bool:
+    """Return whether a run's config has a dotted key; True if the run stored no config."""
+    return key in run.settings or "config" not in run.summary or bool(run.get_setting(key))
+
+
+def note_identical_weights(runs: Sequence[FinishedRun]) -> Iterator[str]:
+    """Yield a note on swept settings whose values gave identical final models."""
+    runs = [run for run in runs if run.summary.get("params_sha256")]
+    runs = [run for run in runs if not run.diverged and not is_unfinished(run)]
+    models = list[str]()
+    for run in runs:
+        # The digest is that of the global model, and the scores also tell personal models apart.
+        scores = {key: value for key, value in run.summary.items() if is_evaluation_metric(key)}
+        models.append(f"{run.summary['params_sha256']} {sorted(scores.items())}")
+    if len({*models}) == len(runs):
+        return
+    keys = [key for key in list_stated_keys(runs) if not key.endswith("_")]
+    varied = [key for key in keys if len({run.get_setting(key) for run in runs}) > 1]
+    parts = list[str]()
+    for key in (key for key in varied if key.partition(".")[0] not in _NON_TRAINING_KEYS):
+        rows = [
+            {one: run.get_setting(one) for one in varied} | {_MODEL: model}
+            for run, model in zip(runs, models, strict=True)
+            if _has_key(run, key)
+        ]
+        others = [one for one in varied if one != NAME and not is_determined(rows, one, [key])]
+        ties = dict[tuple[str, ...], list[Settings]]()
+        for indices in group_rows(rows, [_MODEL, *others]).values():
+            if len(values := tuple(dict.fromkeys(rows[at][key] for at in indices))) > 1:
+                ties.setdefault(values, []).extend(rows[at] for at in indices)
+        for values, tied in ties.items():
+            scope = _describe_scope(tied, [row for row in rows if row[key] in values], others)
+            parts.append(f"{key}={abridge_list([value or 'null' for value in values])}{scope}")
+    if parts:
+        yield f"The final weights are identical for {'; '.join(parts)}."
+
+
+def _describe_scope(tied: list[Settings], rows: list[Settings], keys: Sequence[str]) -> str:
+    """Return a suffix such as " with H=1" that selects the `tied` ones of all rows; "" for all."""
+    if len(tied) == len(rows):
+        return ""
+    shared = [key for key in keys if tied[0][key] and count_combinations(tied, [key]) == 1]
+    matching = group_rows(rows, shared)[get_row_values(tied[0], shared)]
+    settings = " ".join(f"{key}={tied[0][key]}" for key in shared)
+    return " in some runs" * (len(matching) > len(tied)) + f" with {settings}" * bool(settings)
 
 
 def note_unequal_schedules(rows: Sequence[Settings], keys: ComparisonKeys) -> Iterator[str]:
@@ -131,7 +220,7 @@ def note_unequal_conditions(
     by_method = ComparisonKeys(keys.method_keys[:1], [])
     methods = [names.format_settings(row, by_method.method_keys, "") for row in rows]
     parts = [
-        f"{key}: {format_values_with_methods(methods, (row[key] or 'none' for row in rows))}"
+        f"{key}: {_format_values_with_methods(methods, (row[key] or 'none' for row in rows))}"
         for key in filter(is_always_condition_key, keys.conditions)
         if not by_method.is_swept_across_methods(rows, [key])
     ]
@@ -174,7 +263,7 @@ def note_unequal_training(
             if any(len(one - {"", UNKNOWN}) > 1 for one in value_sets):
                 verb = "also differ"
             texts = [values[at] for at in block]
-            text = format_values_with_methods((methods[at] for at in block), texts)
+            text = _format_values_with_methods((methods[at] for at in block), texts)
             first_conditions.setdefault(text * any(map(_may_differ, value_sets)), condition)
         if text := next(filter(None, first_conditions), ""):
             example = f", for example at {first_conditions[text]}" * (len(first_conditions) > 1)
@@ -187,13 +276,36 @@ def note_unequal_training(
     return [f"The methods {verb} in {'; '.join(some)}." for verb, some in parts.items() if some]
 
 
+class _LoggedRates:
+    """The running sum of a run's learning rates, in units of its base learning rate."""
+
+    def __init__(self, run: FinishedRun) -> None:
+        base, self.schedule = _describe_learning_rate(run)
+        rows = [row for row in run.history if row.get("lr") is not None]
+        rates = np.array([row["lr"] for row in rows], float)
+        self.is_constant = bool(np.allclose(rates, rates[:1], atol=0))
+        self.steps: FloatArray = np.array([0, *(row["local_steps"] for row in rows)], float)
+        unit = float(base) if is_number(base) else 1.0
+        self.sums: FloatArray = np.cumsum([0, *(rates * np.diff(self.steps))]) / (unit or 1.0)
+
+    def differ_from(self, other: _LoggedRates) -> bool:
+        """Return whether two runs differ in their learning rates, over the steps that both took."""
+        if self.is_constant and other.is_constant:
+            return False
+        end = min(self.steps[-1], other.steps[-1])
+        # A run logs one mean for each round, so the longer rounds limit the comparison.
+        steps = min((run.steps[run.steps <= end] for run in (self, other)), key=len)
+        sums = np.array([np.interp(steps, run.steps, run.sums) for run in (self, other)])
+        return bool(np.ptp(sums, axis=0).max() > _RATE_TOLERANCE * sums.max())
+
+
 def _find_unequal_rates(groups: dict[str, Group]) -> str:
     """Name the methods that logged other learning rates than the first with the same schedule."""
-    first_by_schedule = dict[str, tuple[str, LoggedRates]]()
+    first_by_schedule = dict[str, tuple[str, _LoggedRates]]()
     pairs = list[str]()
     for method, group in groups.items():
         name = method.replace(", ", " ") or "default"
-        rates = LoggedRates(group.runs[0])
+        rates = _LoggedRates(group.runs[0])
         first_name, first_rates = first_by_schedule.setdefault(rates.schedule, (name, rates))
         if first_rates.differ_from(rates):
             pairs.append(f"{name} against {first_name}")
@@ -225,12 +337,12 @@ def _merge_training_setups(group: Group) -> dict[str, str]:
     return merged
 
 
-def format_values_with_methods(methods: Iterable[str], values: Iterable[str]) -> str:
+def _format_values_with_methods(methods: Iterable[str], values: Iterable[str]) -> str:
     """Format each distinct nonempty value, followed by the methods that have it.
 
-    >>> format_values_with_methods("ABC", ["1", "2", "1"])
+    >>> _format_values_with_methods("ABC", ["1", "2", "1"])
     '1 (A, C), 2 (B)'
-    >>> format_values_with_methods("ABCDE", "11211")
+    >>> _format_values_with_methods("ABCDE", "11211")
     '2 (C), otherwise 1'
     """
     by_value = dict[str, list[str]]()
@@ -252,7 +364,7 @@ def describe_training_setup(run: FinishedRun) -> dict[str, str]:
     recorded, it is "" or "unknown".
     """
     inferred = _infer_training_setup(run)
-    rate, schedule = describe_learning_rate(run)
+    rate, schedule = _describe_learning_rate(run)
     has_several_clients = _read_ledger_column(run, "clients").any()
     examples = _read_ledger_column(run, "examples")
     protocol = inferred | run.summary.get("protocol", {})
@@ -326,7 +438,7 @@ def _read_ledger_column(run: FinishedRun, name: str) -> IntArray:
         return np.zeros(0, np.int64)
 
 
-def describe_learning_rate(run: FinishedRun) -> tuple[str, str]:
+def _describe_learning_rate(run: FinishedRun) -> tuple[str, str]:
     """Describe a run's base rate and its schedule, from its settings or else its logged `lr`."""
     if "choices" not in run.summary:
         rates = [f"{rate:.4g}" for rate in list_logged_values(run, "lr")]
@@ -385,117 +497,3 @@ def _select_settings(run: FinishedRun, group: str) -> Settings:
     """Return the settings of a config group, by their keys within it."""
     prefix = f"{group}."
     return {k.removeprefix(prefix): v for k, v in run.settings.items() if k.startswith(prefix)}
-
-
-def note_repeated_groups(groups: Sequence[Group], names: DisplayNames) -> list[str]:
-    """Return notes on the runs that a table shows under each value of a key that they ignore."""
-    first_settings = dict[int, Settings]()
-    notes = dict[str, None]()
-    for group in groups:
-        settings = first_settings.setdefault(id(group.runs), group.settings)
-        if keys := [key for key in settings if settings[key] != group.settings[key]]:
-            method = names.format_value(STRATEGY, group.runs[0].get_setting(STRATEGY))
-            key = names.format_keys(keys)[keys[0]]
-            notes[f"The same runs of {method} are shown for each value of {key}."] = None
-    return [*notes]
-
-
-def note_implied_keys(
-    groups: Sequence[Group], keys: Iterable[str], names: DisplayNames
-) -> Iterator[str]:
-    """Yield a note with the values of the keys that get no column, by method if possible."""
-    methods = [names.format_value(STRATEGY, one.runs[0].get_setting(STRATEGY)) for one in groups]
-    parts = list[str]()
-    for key in keys:
-        values = [group.all_settings[key] for group in groups]
-        text = abridge_list([*filter(None, dict.fromkeys(values))])
-        if len({*zip(methods, values, strict=True)}) == len({*methods}):
-            text = format_values_with_methods(methods, values)
-        parts.append(f"{key}: {text}")
-    if parts:
-        yield f"Other settings determine {'; '.join(parts)}. --columns KEY adds such a column."
-
-
-def note_unapplied_keys(runs: Sequence[FinishedRun]) -> Iterator[str]:
-    """Yield a note on stated keys that some options lack, as a strategy may `strategy.momentum`."""
-    per_strategy = runs[0].get_setting(PER_STRATEGY).split(",")
-    stated = list_stated_keys(runs)
-    # Hydra's record lists the keys of an experiment file that a run's options lack.
-    of_experiments = (run for run in runs if run.summary.get("choices", {}).get("experiment"))
-    dropped = list[str]()
-    for run in {str(run.summary["choices"]): run for run in of_experiments}.values():
-        record = read_hydra_yaml(run.folder, "hydra") or {}
-        dropped += record.get("hydra", {}).get("runtime", {}).get("dropped_keys", ())
-    parts = [
-        f"{', '.join(options)} did not get {key}"
-        for key in dict.fromkeys(stated + dropped)
-        if "." in key and not key.endswith("_") and key not in per_strategy
-        if (options := _list_options_without_key(runs, key, stated))
-    ]
-    if parts:
-        yield f"Not every option has every key: {'; '.join(parts)}."
-
-
-def _list_options_without_key(
-    runs: Sequence[FinishedRun], key: str, stated_keys: Sequence[str]
-) -> list[str]:
-    """Return texts such as "strategy=fedavg", from the first group that tells who lacks `key`."""
-    lacking = [run for run in runs if not _has_key(run, key)]
-    having = [run for run in runs if _has_key(run, key)]
-    own_groups = [one for one in stated_keys if one.partition("@")[0] == key.partition(".")[0]]
-    # An option may select that of another group, as a strategy selects its uplink.
-    for group in (own_groups or stated_keys) if having else ():
-        chosen = (run for run in lacking if group in run.summary.get("choices", ()))
-        options = dict.fromkeys(run.get_setting(group) for run in chosen if group in run.stated)
-        if options and options.keys().isdisjoint(run.get_setting(group) for run in having):
-            return [f"{group}={option}" for option in options]
-    return []
-
-
-def _has_key(run: FinishedRun, key: str) -> bool:
-    """Return whether a run's config has a dotted key; True if the run stored no config."""
-    return key in run.settings or "config" not in run.summary or bool(run.get_setting(key))
-
-
-def note_identical_weights(runs: Sequence[FinishedRun]) -> Iterator[str]:
-    """Yield a note on swept settings whose values gave identical final models."""
-    runs = [run for run in runs if run.summary.get("params_sha256")]
-    runs = [run for run in runs if not run.diverged and not is_unfinished(run)]
-    models = [*map(_fingerprint_models, runs)]
-    if len({*models}) == len(runs):
-        return
-    keys = [key for key in list_stated_keys(runs) if not key.endswith("_")]
-    varied = [key for key in keys if len({run.get_setting(key) for run in runs}) > 1]
-    parts = list[str]()
-    for key in (key for key in varied if key.partition(".")[0] not in _NON_TRAINING_KEYS):
-        rows = [
-            {one: run.get_setting(one) for one in varied} | {_MODEL: model}
-            for run, model in zip(runs, models, strict=True)
-            if _has_key(run, key)
-        ]
-        others = [one for one in varied if one != NAME and not is_determined(rows, one, [key])]
-        ties = dict[tuple[str, ...], list[Settings]]()
-        for indices in group_rows(rows, [_MODEL, *others]).values():
-            if len(values := tuple(dict.fromkeys(rows[at][key] for at in indices))) > 1:
-                ties.setdefault(values, []).extend(rows[at] for at in indices)
-        for values, tied in ties.items():
-            scope = _describe_scope(tied, [row for row in rows if row[key] in values], others)
-            parts.append(f"{key}={abridge_list([value or 'null' for value in values])}{scope}")
-    if parts:
-        yield f"The final weights are identical for {'; '.join(parts)}."
-
-
-def _fingerprint_models(run: FinishedRun) -> str:
-    """Return the global model's digest, and the scores, which also tell personal models apart."""
-    scores = {key: value for key, value in run.summary.items() if is_evaluation_metric(key)}
-    return f"{run.summary['params_sha256']} {sorted(scores.items())}"
-
-
-def _describe_scope(tied: list[Settings], rows: list[Settings], keys: Sequence[str]) -> str:
-    """Return a suffix such as " with H=1" that selects the `tied` ones of all rows; "" for all."""
-    if len(tied) == len(rows):
-        return ""
-    shared = [key for key in keys if tied[0][key] and count_combinations(tied, [key]) == 1]
-    matching = group_rows(rows, shared)[get_row_values(tied[0], shared)]
-    settings = " ".join(f"{key}={tied[0][key]}" for key in shared)
-    return " in some runs" * (len(matching) > len(tied)) + f" with {settings}" * bool(settings)

@@ -1,12 +1,8 @@
 """Choose the settings that a report shows, as those of a method or of a condition.
 
 The values always come from the resolved configurations. What the user stated only decides which of
-several keys gets the column.
-
-Split the swept keys into those that identify a method and those that define a condition.
-
-Results are compared within one condition only: an accuracy at alpha=100 is no better than one at
-alpha=0.1.
+several keys gets the column. Results are compared within one condition only: an accuracy at
+alpha=100 is no better than one at alpha=0.1.
 """
 
 import re
@@ -178,7 +174,7 @@ def find_implied_keys(
             is_source = is_always_condition_key if is_fixed else is_condition_key
             sources = [one for one in sources if one in inputs and (one in tuned or is_source(one))]
         elif not inputs:
-            is_swept = _is_swept(key, runs) and not is_per_strategy(rows, key)
+            is_swept = _is_swept(key, runs) and not _is_per_strategy(rows, key)
             if is_swept or is_fixed or get_root_key(key) == "clock":
                 continue
             sources = [one for one in sources if one in (*_METHOD_KEYS, get_root_key(key))]
@@ -315,7 +311,7 @@ def split_comparison_keys(
             return True
         if any(f"{key}.".startswith(f"{one}.") for one in compared):
             return True
-        if {STRATEGY, NAME} & {*compared} and is_per_strategy(rows, key):
+        if {STRATEGY, NAME} & {*compared} and _is_per_strategy(rows, key):
             return True
         sources = compared
         if is_schedule_key(rows, key):
@@ -361,7 +357,7 @@ def is_schedule_key(rows: Sequence[Settings], key: str) -> bool:
     return get_root_key(key) == "rate" and not _is_learning_rate_key(key)
 
 
-def is_per_strategy(rows: Sequence[Settings], key: str) -> bool:
+def _is_per_strategy(rows: Sequence[Settings], key: str) -> bool:
     """Return whether `per_strategy` makes a key a part of each method."""
     listed = rows[0].get(PER_STRATEGY, "").split(",")
     return not is_always_condition_key(key) and any(f"{key}.".startswith(f"{x}.") for x in listed)

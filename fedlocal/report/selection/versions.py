@@ -1,7 +1,5 @@
 """Keep runs apart whose settings agree, but whose lengths, code, data or rules differ.
 
-Decide whether runs of different lengths are comparable.
-
 Some settings follow from the length, such as that of a cosine schedule. A run that is extended
 keeps them, and then differs from a fresh run of its new length. Without such settings, the cap on
 rounds does not matter to a run that stopped at its goal.

@@ -108,7 +108,7 @@ def build_group_table(report: Report) -> Table:
     for row, group in zip(extra, groups, strict=True):
         row.update(n=str(group.size), seeds=format_seeds(group))
     measures = _list_result_measures(groups)
-    table = build_sweep_table(Results(groups), measures, keys, names, (), extra, UNRANKED_COLUMNS)
+    table = _build_sweep_table(Results(groups), measures, keys, names, (), extra, UNRANKED_COLUMNS)
     return table.add_notes(_explain_rows(report))
 
 
@@ -131,7 +131,7 @@ def build_cost_table(report: Report, costs: Sequence[Measure]) -> Table:
     blocks = keys.group_by_condition(list_settings(groups))
     groups = [x for block in blocks for x in sorted((groups[at] for at in block), key=list_bytes)]
     extra = [_read_settings(group, [*method_keys, *report.tuned_keys]) for group in groups]
-    return build_sweep_table(Results(groups), costs, keys, report.names, extra=extra)
+    return _build_sweep_table(Results(groups), costs, keys, report.names, extra=extra)
 
 
 def build_client_table(report: Report, groups: list[Group]) -> tuple[Table, list[Row]]:
@@ -194,7 +194,12 @@ def build_paper_tables(
     elif report.has_stated_target and any(map(has_stopped_at_target, list_runs(groups))):
         # The final scores of such runs say only how far their last round has passed the target.
         scores, costs = ["seconds"], ["rounds", "bytes"]
-    keys = _split_compared_keys(report, groups)
+    settings = list_settings(groups)
+    varied = dict.fromkeys(list_varied_keys(settings) + list_varied_keys_without_name(settings))
+    if unknown := [key for key in report.figure_options.compared if key not in varied]:
+        listed = ", ".join(varied) or "none does"
+        raise ValueError(f"--compare must be a setting that varies ({listed}); got {unknown[0]}")
+    keys = report.split_keys(groups)
     available = results.list_measures(report.target)
     # The setting `lr` is meant, and not the last logged rate.
     hidden = {*report.implied_keys, *report.tuned_keys} - TARGET_COSTS.keys()
@@ -207,7 +212,7 @@ def build_paper_tables(
     defaults = [available[key] for key in (scores[:1] if pivot_keys else scores + costs)]
     shown = [*report.tuned_keys * (not pivot_keys), *asked]
     extra = [_read_settings(group, shown) for group in groups]
-    table = build_sweep_table(results, measures or defaults, keys, names, pivot_keys, extra)
+    table = _build_sweep_table(results, measures or defaults, keys, names, pivot_keys, extra)
     # The privacy cost of a choice counts the runs that `--best` has left out, too.
     notes = [*_explain_rows(report, asked), *report.run_table_notes]
     if not report.figure_options.compared:
@@ -236,15 +241,6 @@ def _read_settings(group: Group, keys: Sequence[str]) -> Settings:
     """Return a group's values of any keys; "or" joins those that differ between its runs."""
     values = {key: dict.fromkeys(run.get_setting(key) for run in group.runs) for key in keys}
     return {key: " or ".join(some) for key, some in values.items()}
-
-
-def _split_compared_keys(report: Report, groups: Sequence[Group]) -> ComparisonKeys:
-    rows = list_settings(groups)
-    varied = dict.fromkeys(list_varied_keys(rows) + list_varied_keys_without_name(rows))
-    if unknown := [key for key in report.figure_options.compared if key not in varied]:
-        listed = ", ".join(varied) or "none does"
-        raise ValueError(f"--compare must be a setting that varies ({listed}); got {unknown[0]}")
-    return report.split_keys(groups)
 
 
 def _explain_rows(report: Report, shown_keys: Sequence[str] = ()) -> list[str]:
@@ -287,7 +283,7 @@ def _format_score(scores: dict[str, float], metric: str, factor: int) -> str:
     return f"{scores[metric]:.{2 if metric == 'calibration_slope' else 3}f}"
 
 
-def build_sweep_table(
+def _build_sweep_table(
     results: Results,
     measures: Sequence[Measure],
     keys: ComparisonKeys,

@@ -70,13 +70,13 @@ class Column:
 
     @property
     def is_numeric(self) -> bool:
-        """Whether each cell starts with a number, or is "", "-" or "diverged"."""
+        """True if each cell starts with a number, or is "", "-" or "diverged"."""
         first = (cell.text.lstrip("[< ").split(" ")[0].rstrip(",") for cell in self.cells)
         return all(is_number(text) for text in first if text not in ("", "-", "diverged"))
 
     @property
     def is_constant(self) -> bool:
-        """Whether all cells have the same text."""
+        """True if all cells have the same text."""
         return len({cell.text for cell in self.cells}) == 1
 
 
@@ -108,7 +108,7 @@ class Table:
 
     @property
     def has_bold_cells(self) -> bool:
-        """Whether any cell is bold."""
+        """True if any cell is bold."""
         return any(cell.is_bold for column in self.results for cell in column.cells)
 
     def collect_marks(self) -> set[str]:
@@ -143,16 +143,11 @@ def list_breaks(blocks: Sequence[Sequence[int]]) -> list[int]:
     return [*accumulate(map(len, blocks[:-1]))]
 
 
-def format_marks(caveats: Iterable[Caveat]) -> str:
-    """Return the marks of some caveats, each once and in a fixed order."""
-    found = {*caveats}
-    return "".join(one.mark for one in Caveat if one in found)
-
-
 def build_cell(text: str, caveats: Iterable[Caveat], is_bold: bool = False) -> Cell:
     """Return a cell with the marks of its caveats; a cell without a result has none."""
-    shown = (one for one in caveats if (one, text) != (Caveat.DIVERGED, "diverged"))
-    return Cell(text, "" if text in ("", "-") else format_marks(shown), is_bold)
+    shown = {one for one in caveats if (one, text) != (Caveat.DIVERGED, "diverged")}
+    marks = "".join(one.mark for one in Caveat if one in shown)
+    return Cell(text, "" if text in ("", "-") else marks, is_bold)
 
 
 def write_table(table: Table, file: Path) -> None:

@@ -89,7 +89,7 @@ def charts_to_json(charts: Sequence[Chart]) -> Any:
     return Markup(f"[{','.join(str(to_json(one, validate=False)) for one in figures)}]")
 
 
-def build_trace(x: ArrayLike, y: ArrayLike, **attributes: Any) -> dict[str, Any]:
+def _build_trace(x: ArrayLike, y: ArrayLike, **attributes: Any) -> dict[str, Any]:
     """Return a scatter trace of some points."""
     return {"type": "scatter", "x": _encode_array(x), "y": _encode_array(y), **attributes}
 
@@ -165,7 +165,7 @@ def _build_traces(line: PlotLine, styles: FigureStyles, floor: float) -> list[di
     entry = describe_line(styles, line.style)
     indices = np.linspace(0, len(series.x) - 1, min(len(series.x), MAX_POINTS)).round().astype(int)
     x, mean = np.array([series.x, series.mean])[:, indices]
-    curve = build_trace(
+    curve = _build_trace(
         x,
         mean,
         name="<br>".join(map(escape_html, wrap(escape_control_characters(entry["name"]), 40))),
@@ -189,10 +189,10 @@ def _build_traces(line: PlotLine, styles: FigureStyles, floor: float) -> list[di
         low = np.maximum(mean - deviation, floor)
         outline = np.r_[x, x[::-1]], np.r_[mean + deviation, low[::-1]]
         fill = {"fill": "toself", "fillcolor": f"{entry['color']}33", "hoverinfo": "skip"}
-        traces.insert(0, build_trace(*outline, mode="lines", line={"width": 0}, **fill))
+        traces.insert(0, _build_trace(*outline, mode="lines", line={"width": 0}, **fill))
     if line.cross:
         marker = {"symbol": "x", "size": 10, "color": entry["color"]}
-        cross = build_trace(line.cross[:1], line.cross[1:], mode="markers", marker=marker)
+        cross = _build_trace(line.cross[:1], line.cross[1:], mode="markers", marker=marker)
         traces.append(cross | {"hovertemplate": "diverged<extra></extra>"})
     return [trace | {"legendgroup": entry["group"]} for trace in traces]
 
@@ -218,10 +218,10 @@ def build_graph_charts(groups: list[Group], labels: list[str]) -> tuple[list[Cha
             notes.append(f"the graph of {label} is not drawn: {format_error_line(error)}")
         else:
             labels_by_graph.setdefault((graph, count, config["K"]), []).append(label)
-    return [_build_chart(*key, users) for key, users in labels_by_graph.items()], notes
+    return [_build_graph_chart(*key, users) for key, users in labels_by_graph.items()], notes
 
 
-def _build_chart(graph: Graph, count: int, clients: int, labels: list[str]) -> Chart:
+def _build_graph_chart(graph: Graph, count: int, clients: int, labels: list[str]) -> Chart:
     """Draw the links of all rounds between `count` nodes on a circle; the first are clients."""
     rounds = [graph.links(index, count) for index in range(graph.rounds(count))]
     links = np.any(rounds, axis=0)
@@ -235,17 +235,17 @@ def _build_chart(graph: Graph, count: int, clients: int, labels: list[str]) -> C
     lines = np.stack([senders, receivers, np.full_like(senders, np.nan)], axis=1).reshape(-1, 2)
     has_many_links = len(senders) > MAX_ARROWHEADS
     style = {"color": "#8b949e", "width": 0.5 if has_many_links else 1.3}
-    data = [build_trace(*lines.T, mode="lines", line=style, hoverinfo="skip")]
+    data = [_build_trace(*lines.T, mode="lines", line=style, hoverinfo="skip")]
     if is_directed and not has_many_links:
         # Plotly counts a marker's angle from the top, clockwise.
         angle = np.degrees(np.arctan2(*(receivers - senders).T)).round(2)
         heads = {"symbol": "arrow", "size": 9, "angle": angle, "color": "#59636e"}
         positions = senders + 0.8 * (receivers - senders)
-        data.append(build_trace(*positions.T, mode="markers", marker=heads, hoverinfo="skip"))
+        data.append(_build_trace(*positions.T, mode="markers", marker=heads, hoverinfo="skip"))
     has_labels = count <= MAX_NODE_LABELS
     colors = ["#1f77b4"] * clients + ["#d62728"] * (count - clients)
     data.append(
-        build_trace(
+        _build_trace(
             *nodes.T,
             mode="markers+text" if has_labels else "markers",
             text=[str(n) if n < clients else f"z{n - clients + 1}" for n in range(count)],
@@ -279,11 +279,11 @@ def build_partition_charts(runs: Sequence[FinishedRun], keys: Sequence[str]) -> 
     return [
         chart._replace(name=f"{label}: " * bool(label) + chart.name, caption=chart.caption + note)
         for run, label in zip(first_runs.values(), labels[:MAX_PARTITIONS], strict=False)
-        for chart in _build_charts(run)
+        for chart in _build_client_charts(run)
     ]
 
 
-def _build_charts(run: FinishedRun) -> list[Chart]:
+def _build_client_charts(run: FinishedRun) -> list[Chart]:
     """Chart the examples of each client and class and, if there are any, the shared examples."""
     arrays = read_npz(path := run.folder / PARTITION)
     if not {"sizes", "label_histogram"} <= arrays.keys():
