@@ -152,7 +152,8 @@ def _summarize_coefficient(
     with np.errstate(over="ignore"):
         ratios = np.exp(coefficient + Z_95 * error * np.array([0, -1, 1])).tolist()
     p = erfc(abs(coefficient) / error / sqrt(2)) if error else 1.0
-    statistics = dict(zip(STATISTIC_COLUMNS, [*ratios, p, float(coefficient), error], strict=True))
+    values = [*ratios, p, float(coefficient), error]
+    statistics: dict[str, Any] = dict(zip(STATISTIC_COLUMNS, values, strict=True))
     if 0 < num_groups < max(MIN_GROUPS, 2 * len(fitted_columns)):
         undefined = dict.fromkeys(("low", "high", "p", "standard_error"))
         return statistics | undefined, f"{num_groups} groups are too few for a confidence interval"
