@@ -171,8 +171,9 @@ def _convert(row: Content, score: str, factor: float) -> Content:
             statistic = match[5] or ""
             counterpart = f"{column.removesuffix(statistic)}{_FILE_UNITS}{statistic}"
             if row.get(counterpart) is None:
-                is_kept = value is None or statistic == "_n"
-                filled[counterpart] = value if is_kept else value * factor
+                filled[counterpart] = (
+                    value if value is None or statistic == "_n" else value * factor
+                )
     return filled
 
 
