@@ -168,7 +168,7 @@ def _unwrap_reply(message: Message, traffic_counter: PayloadCount) -> tuple[Reco
         traffic_counter.total += count_payload_bytes(message.content)
         restore_merged_records(message.content)
         return message.content, ""
-    reason = f"{_read_last_error_line(message)} (code {message.error.code})"
+    reason = f"{read_last_error_line(message)} (code {message.error.code})"
     if message.error.code in APP_ERROR_CODES:
         return encode_refusal(REQUEST_FAILED, f"its ClientApp failed: {reason}"), ""
     return None, reason
@@ -199,7 +199,7 @@ def _count_value_bytes(value: object) -> int:
     return 1 if isinstance(value, bool) else 8
 
 
-def _read_last_error_line(message: Message) -> str:
+def read_last_error_line(message: Message) -> str:
     """Return the last line of a reply's error, which on the engine is a traceback."""
     # The engine formats an exception as TYPE:<'TEXT'>.
     lines = (message.error.reason or "").removesuffix("'>").strip().splitlines() or [""]
@@ -316,7 +316,7 @@ class StrictGrid:
         for reply in replies:
             request = self._open.pop(reply.metadata.reply_to_message_id)
             if reply.has_error():
-                reason = _read_last_error_line(reply) or "no reason given"
+                reason = read_last_error_line(reply) or "no reason given"
             else:
                 cause, text = decode_refusal(reply.content) or ("", "")
                 reason = text if cause in (REQUEST_FAILED, HOOK_FAILED, RUN_MISMATCH) else ""
