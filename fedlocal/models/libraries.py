@@ -433,20 +433,23 @@ class ImageInput:
         (x,) = inputs
         x = (x.unsqueeze(1) if x.dim() == 3 else x).expand(-1, 3, -1, -1)
         if self.given is not None and self.expected is not None and self.given != self.expected:
-            # The statistics stay Python floats, which work with every device and dtype.
-            old = _list_rgb_statistics(self.given)
-            new = _list_rgb_statistics(self.expected)
-            channels = [
-                (channel * old_std + (old_mean - mean)) / std
-                for channel, (old_mean, old_std), (mean, std) in zip(
-                    x.unbind(1), old, new, strict=True
-                )
-            ]
-            x = torch.stack(channels, dim=1)
+            x = _renormalize_images(x, self.given, self.expected)
         if self.size is None or x.shape[2:] == self.size:
             return x
         shrinks = x.shape[2] > self.size[0] or x.shape[3] > self.size[1]
         return F.interpolate(x, self.size, mode="bilinear", antialias=shrinks)
+
+
+def _renormalize_images(x: Tensor, given: Pixels, expected: Pixels) -> Tensor:
+    """Convert RGB images from the `given` normalization to the `expected` one."""
+    # The statistics stay Python floats, which work with every device and dtype.
+    old = _list_rgb_statistics(given)
+    new = _list_rgb_statistics(expected)
+    channels = [
+        (channel * old_std + (old_mean - mean)) / std
+        for channel, (old_mean, old_std), (mean, std) in zip(x.unbind(1), old, new, strict=True)
+    ]
+    return torch.stack(channels, dim=1)
 
 
 def _list_rgb_statistics(normalization: Pixels) -> list[tuple[float, float]]:
