@@ -80,17 +80,7 @@ def parse_table_body(
     except pd.errors.DtypeWarning:
         # The type of a column differs between the parts of the file.
         frame = _read_csv(source, layout, texts, low_memory=False, **options)
-    # pandas turns integers into float64 if cells are missing or the file is parsed in chunks. This
-    # rounds values beyond 2**53, such as long identifiers.
-    rounded = []
-    for places, values in iterate_float_blocks(frame):
-        max_abs = np.fmax(np.fmax.reduce(values), -np.fmin.reduce(values))
-        for place in places[max_abs >= MAX_EXACT_INTEGER]:
-            column = frame[place]
-            is_long = column.abs().between(MAX_EXACT_INTEGER, float("inf"), "left").any()
-            if is_long and (column.hasnans or (column % 1 == 0).all()):
-                rounded.append(place)
-    if rounded:
+    if rounded := _find_rounded_integer_columns(frame):
         frame = _read_csv(source, layout, [*texts, *rounded], low_memory=False, **options)
     for place in verbatim_positions if is_wide else ():
         frame[place] = frame[place].str[1:].mask(frame[place] == "'")
@@ -99,6 +89,23 @@ def parse_table_body(
     if has_quotes and any(each.astype(str).str.contains("\n", regex=False).any() for each in cells):
         _check_quotes(source, layout)
     return frame
+
+
+def _find_rounded_integer_columns(frame: Any) -> list[int]:
+    """Return the positions of the float columns that may hold integers that have lost digits.
+
+    pandas turns integers into float64 if cells are missing or the file is parsed in chunks. This
+    rounds values beyond 2**53, such as long identifiers.
+    """
+    rounded = []
+    for places, values in iterate_float_blocks(frame):
+        max_abs = np.fmax(np.fmax.reduce(values), -np.fmin.reduce(values))
+        for place in places[max_abs >= MAX_EXACT_INTEGER]:
+            column = frame[place]
+            is_long = column.abs().between(MAX_EXACT_INTEGER, float("inf"), "left").any()
+            if is_long and (column.hasnans or (column % 1 == 0).all()):
+                rounded.append(place)
+    return rounded
 
 
 def _read_csv(source: Source, layout: TextLayout, texts: Collection[int], **options: Any) -> Any:
