@@ -182,8 +182,6 @@ def _read_and_encode_rows(
     rows: Any, preprocessing: Preparation, dataset_config: DictConfig
 ) -> PredictionInputs:
     """Read new table rows as the run read its file, and encode them with its preprocessing."""
-    import pandas as pd
-
     if isinstance(rows, str | Path):
         read_options = {key: dataset_config.get(key) for key in ("header", "encoding", "decimal")}
         sheet = read_table_file(
@@ -192,6 +190,8 @@ def _read_and_encode_rows(
     else:
         frame = rows
         if not hasattr(rows, "columns"):
+            import pandas as pd
+
             frame = pd.DataFrame([rows] if isinstance(rows, Mapping) else rows)
         frame = _clean_column_names_and_text(frame, preprocessing)
         sheet = preprocessing.wrap_frame(frame)
