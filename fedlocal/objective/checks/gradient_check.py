@@ -283,9 +283,9 @@ def check_micro_batch_gradients(
 ) -> None:
     """Check gradient accumulation on a copy of a model whose batches may have any structure.
 
-    `read_batch` returns the same small batch in every call. The test uses two micro-batches;
-    `num_micro_batches` is for messages. A warning is logged if the model is random, or if the
-    denominator of the loss's mean cannot be detected.
+    The model must be in train mode, and `read_batch` returns the same small batch in every call.
+    The test uses two micro-batches; `num_micro_batches` is for messages. A warning is logged if the
+    model is random, or if the denominator of the loss's mean cannot be detected.
 
     Raises:
         ValueError: The model changes a buffer, or the accumulated gradient differs from the whole
