@@ -224,8 +224,6 @@ def _count_step_gradients(sim: Simulation) -> int:
     return len(points)
 
 
-@use_full_precision()
-@torch.no_grad()
 def _has_leaves(tree: Tree) -> bool:
     """Return whether a nested container holds at least one value, such as a tensor."""
     return next(leaves(tree), None) is not None
@@ -283,6 +281,8 @@ def check_per_example_gradients(sim: Simulation) -> None:
         )
 
 
+@use_full_precision()
+@torch.no_grad()
 def _check_loss_is_per_example(sim: Simulation, rows: Tensor, count: int) -> None:
     """Raise ValueError unless the batch loss is a mean or sum of independent per-example losses.
 

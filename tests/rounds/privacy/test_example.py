@@ -146,6 +146,21 @@ def test_a_loss_in_which_examples_act_on_one_another_is_refused(loss):
         simulate(model=nn.Linear(3, 2), clients=[(torch.randn(201, 3), RARE)], loss=loss)
 
 
+def test_reduced_precision_does_not_make_a_valid_loss_look_coupled():
+    def round_by_batch_size(output, target):
+        """Imitate a GPU, which uses TF32 for the products of a batch only."""
+        is_rounded = len(target) > 1 and torch.get_float32_matmul_precision() != "highest"
+        return functional.cross_entropy(output, target) * (1.01 if is_rounded else 1)
+
+    clients = [(torch.randn(201, 3), RARE)]
+    torch.set_float32_matmul_precision("high")
+    try:
+        result = simulate(model=nn.Linear(3, 2), clients=clients, loss=round_by_batch_size)
+    finally:
+        torch.set_float32_matmul_precision("highest")
+    assert result.params.isfinite().all()
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "runtime", [Loop(), pytest.param(Vmapped(program="recorded"), marks=pytest.mark.slow)]
