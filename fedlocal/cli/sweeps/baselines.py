@@ -81,7 +81,7 @@ _OPTIONS = {SGD: "sgd", Muon: "muon", Adam: "adam", AdamW: "adamw"}
 _EVALUATIONS = 100
 
 
-class _TrainingSetup(NamedTuple):
+class _JobTraining(NamedTuple):
     """The client optimizer and the training length of a job.
 
     Attributes:
@@ -144,10 +144,10 @@ class _BaselineMatcher:
         self._recipe_keys = [*flatten_unresolved(sweep)]
         self._compose = compose
         self._describe = cache(self._describe_job)
-        self._plans = dict[tuple[str, ...], _TrainingSetup]()
+        self._plans = dict[tuple[str, ...], _JobTraining]()
         self._first_by_work = dict[str, tuple[str, ...]]()
         # The jobs that share a baseline, each with the overrides that it would give the baseline.
-        self._served = dict[tuple[str, ...], list[tuple[_TrainingSetup, Overrides]]]()
+        self._served = dict[tuple[str, ...], list[tuple[_JobTraining, Overrides]]]()
         self.messages = dict[str, None]()
 
     def match(self, job: Overrides, name: str) -> Overrides:
@@ -208,7 +208,7 @@ class _BaselineMatcher:
             overrides.append(f"{key}={format_override_value(excluded)}")
         return overrides
 
-    def _plan(self, job: Overrides, training: _TrainingSetup) -> _TrainingSetup:
+    def _plan(self, job: Overrides, training: _JobTraining) -> _JobTraining:
         """Return a job's training with its planned length, or refuse rounds of unknown lengths."""
         key = tuple(one for one in job if override_key(one) != "lr")
         try:
@@ -224,7 +224,7 @@ class _BaselineMatcher:
             )
         return training._replace(rounds=plan.rounds, steps=plan.steps)
 
-    def _describe_job(self, job: tuple[str, ...]) -> _TrainingSetup | None:
+    def _describe_job(self, job: tuple[str, ...]) -> _JobTraining | None:
         """Return how a job trains; None if it is invalid, which the job itself reports."""
         cfg = self._compose(select_own_overrides(job))
         with suppress(Exception):
@@ -235,7 +235,7 @@ def _states_rounds(job: Overrides) -> bool:
     return "rounds" in map(override_key, job)
 
 
-def _select_inherited(job: Overrides, training: _TrainingSetup | None) -> Iterator[str]:
+def _select_inherited(job: Overrides, training: _JobTraining | None) -> Iterator[str]:
     """Yield the overrides that a job's baselines take unchanged.
 
     `training` tells whether a key such as `strategy.momentum` is the clients' or the server's.
@@ -253,7 +253,7 @@ def _select_inherited(job: Overrides, training: _TrainingSetup | None) -> Iterat
 
 
 def _list_differences(
-    job: _TrainingSetup, baseline: _TrainingSetup, stated: Collection[str], is_tuned: bool
+    job: _JobTraining, baseline: _JobTraining, stated: Collection[str], is_tuned: bool
 ) -> Iterator[str]:
     """Yield the messages on a baseline that cannot train like its job.
 
@@ -287,7 +287,7 @@ def _list_differences(
         )
 
 
-def _drop_length_overrides(overrides: Overrides, baseline: _TrainingSetup) -> list[str]:
+def _drop_length_overrides(overrides: Overrides, baseline: _JobTraining) -> list[str]:
     """Remove a baseline's `rounds`, and its `H` and `steps` unless another setting reads them."""
     replaced = (*LENGTH_KEYS, "rate.shift")
     written = flatten_unresolved(baseline.cfg)
@@ -297,7 +297,7 @@ def _drop_length_overrides(overrides: Overrides, baseline: _TrainingSetup) -> li
     return [one for one in overrides if override_key(one) not in dropped]
 
 
-def _describe_length(job: _TrainingSetup) -> list[str]:
+def _describe_length(job: _JobTraining) -> list[str]:
     """Return the settings of a job's length and schedule as a report shows them, as "key=value"."""
     cfg = deepcopy(job.cfg)
     deciding_keys = LENGTH_KEYS + _EPOCH_KEYS * job.is_in_epochs
@@ -315,7 +315,7 @@ def _describe_length(job: _TrainingSetup) -> list[str]:
     return [f"{key}={value}" for key, value in values.items() if value is not None]
 
 
-def _resolve_training_setup(cfg: DictConfig) -> _TrainingSetup:
+def _resolve_training_setup(cfg: DictConfig) -> _JobTraining:
     """Build a job's strategy to find its client optimizer, learning rate, rounds and steps."""
     with temporary_default_client_count(cfg):
         if (built := build_user_method(deepcopy(cfg))) is not None:
@@ -324,7 +324,7 @@ def _resolve_training_setup(cfg: DictConfig) -> _TrainingSetup:
             optimizer = _describe_optimizer(protocol.list_changes().get("inner"))
             period = period_of(method.period, method.epochs)
             steps = period.steps_in(cfg.rounds)
-            return _TrainingSetup(cfg, optimizer, method.lr, cfg.rounds, steps, period)
+            return _JobTraining(cfg, optimizer, method.lr, cfg.rounds, steps, period)
         make_strategy = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
         strategy = make_strategy()
         if cfg.get("inner") is None or is_sgd_or_adam_configured(cfg):
@@ -339,7 +339,7 @@ def _resolve_training_setup(cfg: DictConfig) -> _TrainingSetup:
         period = instantiate_optional(cfg, "period") or strategy.period
         rounds = strategy.rounds or cfg.rounds
         lr = cfg.strategy.get("lr", getattr(inner, "lr", None))
-        return _TrainingSetup(cfg, optimizer, lr, rounds, period.steps_in(rounds), period)
+        return _JobTraining(cfg, optimizer, lr, rounds, period.steps_in(rounds), period)
 
 
 def _describe_optimizer(optimizer: Any, outer_decay: float = 0.0) -> Settings:
@@ -370,7 +370,7 @@ def _describe_optimizer(optimizer: Any, outer_decay: float = 0.0) -> Settings:
     return settings
 
 
-def _match_optimizer(job: _TrainingSetup, baseline: _TrainingSetup) -> Settings:
+def _match_optimizer(job: _JobTraining, baseline: _JobTraining) -> Settings:
     """Return the settings that give a baseline the job's optimizer; {} if it has that already."""
     lacking = {key: one for key, one in job.optimizer.items() if baseline.optimizer.get(key) != one}
     if "inner._target_" in lacking:
@@ -382,7 +382,7 @@ def _match_optimizer(job: _TrainingSetup, baseline: _TrainingSetup) -> Settings:
     return lacking
 
 
-def _match_length(job: _TrainingSetup, baseline: _TrainingSetup) -> Settings:
+def _match_length(job: _JobTraining, baseline: _JobTraining) -> Settings:
     """Return the `rounds` and the schedule with which a baseline keeps up with a job's steps."""
     rounds = baseline.rounds
     if job.steps and baseline.steps and "steps" in find_unused_lr_and_step_settings(baseline.cfg):
@@ -395,7 +395,7 @@ def _match_length(job: _TrainingSetup, baseline: _TrainingSetup) -> Settings:
     return {} if settings == {"rate.shift": select_value(baseline.cfg, "rate.shift")} else settings
 
 
-def _match_planned_steps(job: _TrainingSetup, baseline: _TrainingSetup, name: str) -> Settings:
+def _match_planned_steps(job: _JobTraining, baseline: _JobTraining, name: str) -> Settings:
     """Return the settings that give the baseline `name` exactly the job's steps and schedule."""
     assert job.steps is not None
     settings: Settings = {"rounds": job.steps if name == "pooled" else min(job.rounds, job.steps)}
@@ -412,7 +412,7 @@ def _match_planned_steps(job: _TrainingSetup, baseline: _TrainingSetup, name: st
     return settings | _match_schedule(job, baseline, settings["rounds"])
 
 
-def _match_schedule(job: _TrainingSetup, baseline: _TrainingSetup, rounds: int) -> Settings:
+def _match_schedule(job: _JobTraining, baseline: _JobTraining, rounds: int) -> Settings:
     """Return the settings that stretch a job's built-in schedule over `rounds` of its baseline."""
     rate = job.cfg.get("rate")
     target = OmegaConf.select(baseline.cfg, "rate._target_")
@@ -441,7 +441,7 @@ def _match_schedule(job: _TrainingSetup, baseline: _TrainingSetup, rounds: int) 
     return settings
 
 
-def _plan_length(job: _TrainingSetup) -> _TrainingSetup:
+def _plan_length(job: _JobTraining) -> _JobTraining:
     """Return the job with the rounds and steps that it will take; `steps` is None if unknown.
 
     A job in epochs is built for that, with its data.
