@@ -134,7 +134,8 @@ def prepare_method_simulation(
     train_loss_set = None
     if clients.here is None:
         rows = find_honest_example_indices(clients, protocol.attack).astype(np.int64)
-        train_loss_set = ExampleSet(source, sample_train_loss_examples(evaluate, rows, seed))
+        rows = sample_train_loss_examples(evaluate, rows, seed)
+        train_loss_set = ExampleSet(source, rows)
 
     sim = MethodSimulation(
         method=method,

@@ -179,19 +179,22 @@ def _passes_bit_packing_test(sim: RoundSetup) -> bool:
     the test update, the test counts as passed, because real updates are verified anyway.
     """
     try:
-        # The update has both signs and many magnitudes.
-        uplink = sim.strategy.uplink
-        update = torch.arange(1, len(sim.start) + 1).sin().to(sim.start)
-        (noise,) = draw_uplink_randomness(sim, 0, np.array([0]))
-        one = update.new_ones(())
-        with sim.watch.trial(reports=False):
-            state = uplink.observe(uplink.init(sim.start), one, one)
-            message, _ = uplink.encode(update, state, noise)
-        message = expand(message, 1)
+        message = _compress_test_update(sim)
     except Exception:
         # A user's compressor may accept only real updates, whose messages are checked anyway.
         return True
     return try_pack_losslessly(sim, message, 1) is not None
+
+
+def _compress_test_update(sim: RoundSetup) -> Tree:
+    """Compress a fixed update with both signs and many magnitudes to one message, [1, ...]."""
+    uplink = sim.strategy.uplink
+    update = torch.arange(1, len(sim.start) + 1).sin().to(sim.start)
+    (noise,) = draw_uplink_randomness(sim, 0, np.array([0]))
+    one = update.new_ones(())
+    with sim.watch.trial(reports=False):
+        message, _ = uplink.encode(update, uplink.observe(uplink.init(sim.start), one, one), noise)
+    return expand(message, 1)
 
 
 def describe_simulated_savings(

@@ -290,15 +290,19 @@ class AllGatherExchanger(UploadExchanger):
             wait_for_reports()
             # All ranks need the same bits, and rounding may depend on the number of threads.
             with _limit_threads(population.threads):
-                width = count_rows_per_block(len(self._sim.start))
-                for places, messages in receive_messages():
-                    for first in range(0, len(places), width):
-                        block = slice(first, first + width)
-                        noise = self._draw_noise(self._plan.members[places[block]])
-                        sums.add_messages(places[block], take(messages, block), noise)
+                self._add_messages(sums, receive_messages)
             return sums.build_summed_upload()
 
         return receive
+
+    def _add_messages(self, sums: UploadSums, receive_messages: MessageReceiver) -> None:
+        """Add the messages of all ranks to `sums`; the last block is freed on return."""
+        width = count_rows_per_block(len(self._sim.start))
+        for places, messages in receive_messages():
+            for first in range(0, len(places), width):
+                block = slice(first, first + width)
+                noise = self._draw_noise(self._plan.members[places[block]])
+                sums.add_messages(places[block], take(messages, block), noise)
 
     def _draw_noise(self, clients: IntArray) -> Tensor:
         """Redraw the random numbers with which these clients have encoded their messages."""

@@ -133,6 +133,8 @@ def compute_method_test_predictions(
         batches = split_evaluation_batches(task, examples, sim.evaluate.batch_size)
         with use_global_seed(sim.seed % (1 << 32)):
             pairs += [task.compute_tensors(model, batch) for batch in batches]
+        # A client's model is a copy, which may be large.
+        del model
     output, targets = map(torch.cat, zip(*pairs, strict=True))
     evaluated = prepare_outputs_for_metrics(
         sim.decision, sim.loss, widen_to_float32(output), targets
