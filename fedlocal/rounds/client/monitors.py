@@ -59,6 +59,7 @@ class TraceStatus:
             the last.
         third_party_parts: The layers and losses that are from neither torch nor fedlocal.
         is_perceptron: Whether the model is linear or a ReLU MLP, and a step runs no user code.
+            Traced and eager steps of such a model give bitwise equal results.
         round_number: Number of the current round, counted from 1.
         last_check_round: The latest round for which checks were scheduled. Each graph is checked at
             its first use in or after that round.
