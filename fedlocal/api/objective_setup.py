@@ -29,8 +29,8 @@ from fedlocal.objective.loss_context import get_loss_name, takes_context
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.model import check_model, copy_model_to_device, parse_dtype
 from fedlocal.objective.scoring.decision import Scoring
-from fedlocal.objective.steps.batch_reader import is_standard_cross_entropy
 from fedlocal.objective.steps.micro_batches import needs_micro_batches
+from fedlocal.objective.steps.target_weights import is_standard_cross_entropy
 from fedlocal.rounds.extensions.columns import GRADIENT_COLUMNS, Diagnostics
 from fedlocal.rounds.interfaces import FULL_BATCH_CHUNK_SIZE
 from fedlocal.rounds.simulation import Simulation, tune_malloc_for_large_models
@@ -39,9 +39,10 @@ from fedlocal.runtime import Distributed, Loop, Vmapped
 from fedlocal.slots import Strategy
 from fedlocal.slots.component import walk_fields
 from fedlocal.slots.correction.chain import decay_of
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.machine.device import pick_device
 from fedlocal.utils.machine.memory import read_available_memory
-from fedlocal.utils.run_warnings import get_logger, refuse_deviation, warn
+from fedlocal.utils.run_warnings import get_logger, warn
 
 log = get_logger(__name__)
 

@@ -39,12 +39,8 @@ from fedlocal.settings.named_clients import (
 from fedlocal.settings.overrides import omit_keys
 from fedlocal.settings.targets import instantiate_group
 from fedlocal.settings.type_checks import can_take_parameter, select_shared_settings
-from fedlocal.utils.run_warnings import (
-    collect_warnings,
-    get_logger,
-    record_warnings,
-    refuse_deviation,
-)
+from fedlocal.utils.deviations import refuse_deviation
+from fedlocal.utils.run_warnings import collect_warnings, get_logger, record_warnings
 from fedlocal.utils.text import format_count
 
 log = get_logger(__name__)

@@ -34,6 +34,7 @@ from fedlocal.runs.checkpoints.weights import select_state_dict_entries
 from fedlocal.runs.results.pretrained import check_not_adapter_only
 from fedlocal.runs.results.tensor_files import Guarantee
 from fedlocal.settings.targets import instantiate_group
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.files.reading import read_json, require_regular_file, wrap_parse_errors
 from fedlocal.utils.files.run_layout import (
     CHECKPOINT,
@@ -44,7 +45,7 @@ from fedlocal.utils.files.run_layout import (
     STATE,
     SUMMARY,
 )
-from fedlocal.utils.run_warnings import get_logger, refuse_deviation
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import BufferSpec, ParamSpec
 
 log = get_logger(__name__)

@@ -29,8 +29,9 @@ from fedlocal.settings.known_keys import SHARED_MODEL_KEYS
 from fedlocal.settings.overrides import omit_keys
 from fedlocal.settings.targets import instantiate_group, locate_target
 from fedlocal.settings.type_checks import select_shared_settings
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.machine.device import guard_parameter_memory
-from fedlocal.utils.run_warnings import get_logger, refuse_deviation
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.user_code import read_signature
 
 log = get_logger(__name__)

@@ -29,6 +29,7 @@ from fedlocal.builders.components import (
     check_method_takes_lr_and_period,
 )
 from fedlocal.builders.data_function import DataFunction
+from fedlocal.builders.image_format import infer_image_format
 from fedlocal.builders.initial_weights import check_scored_examples
 from fedlocal.builders.job import Engine, Job
 from fedlocal.builders.model import (
@@ -51,7 +52,6 @@ from fedlocal.builders.preprocessing import (
     adopt_preprocessing,
     check_data_fits_weights,
     check_model_fits_weights,
-    infer_image_format,
 )
 from fedlocal.builders.run_length import choose_limits, fill_evaluation_interval, set_rounds
 from fedlocal.data.dataset import Dataset, UnknownGroups
@@ -111,9 +111,10 @@ from fedlocal.settings.type_checks import check_config_keys_and_types
 from fedlocal.settings.unused_settings import check_top_level_keys
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import did_you_mean, list_causes
+from fedlocal.utils.deviations import accept
 from fedlocal.utils.files.run_layout import ORIGIN
 from fedlocal.utils.machine.device import use_cudnn_determinism
-from fedlocal.utils.run_warnings import accept, get_logger, log_warning_once
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 
 log = get_logger(__name__)
 

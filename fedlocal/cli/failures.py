@@ -15,6 +15,7 @@ from hydra.types import RunMode
 from fedlocal.jobs.job_names import format_varying_settings
 from fedlocal.settings.errors import ConfigError, format_error_line
 from fedlocal.utils.checks import HookError, RankError, did_you_mean, list_causes
+from fedlocal.utils.deviations import DeviationRefused
 from fedlocal.utils.files.folder_lock import is_folder_locked
 from fedlocal.utils.files.run_layout import (
     ERROR,
@@ -27,7 +28,7 @@ from fedlocal.utils.files.run_layout import (
 from fedlocal.utils.files.writing import delete_file, delete_folder
 from fedlocal.utils.machine.launchers import get_rank
 from fedlocal.utils.machine.memory import is_out_of_memory
-from fedlocal.utils.run_warnings import DeviationRefused, WarningLog
+from fedlocal.utils.run_warnings import WarningLog
 from fedlocal.utils.text import escape_control_characters
 from fedlocal.utils.user_code import FEDLOCAL_FOLDERS, is_user_file
 

@@ -4,7 +4,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from fedlocal.builders.job import Job, print_run_banner
+from fedlocal.builders.banner import print_run_banner
+from fedlocal.builders.job import Job
 from fedlocal.data.held_out import Site
 from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.migrations import read_stored

@@ -11,7 +11,8 @@ from typing import Any
 
 from omegaconf import OmegaConf
 
-from fedlocal.builders.job import Job, print_run_banner, print_sweep_banner
+from fedlocal.builders.banner import print_run_banner, print_sweep_banner
+from fedlocal.builders.job import Job
 from fedlocal.data.lazy.prefetch import prefetch_worker_scope
 from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.jobs.provenance import create_origin
@@ -56,6 +57,7 @@ from fedlocal.tracking.tracker import (
     shorten_name,
 )
 from fedlocal.utils.checks import MethodError, RankError
+from fedlocal.utils.deviations import accept
 from fedlocal.utils.files.folder_lock import lock_folder
 from fedlocal.utils.files.reading import FileRefused
 from fedlocal.utils.files.run_layout import (
@@ -71,7 +73,7 @@ from fedlocal.utils.flat_config import is_non_cpu_device_setting
 from fedlocal.utils.machine.device import use_cudnn_determinism
 from fedlocal.utils.machine.launchers import WARNING_SECONDS, Interrupted, defer_signals
 from fedlocal.utils.machine.systems import quote_argument
-from fedlocal.utils.run_warnings import accept, silence_warnings
+from fedlocal.utils.run_warnings import silence_warnings
 
 # A finished run keeps a checkpoint below this many bytes by default.
 MAX_KEPT_CHECKPOINT_BYTES = 50_000_000

@@ -42,6 +42,7 @@ from fedlocal.runs.results.run_result import get_node_devices, summarize_sites
 from fedlocal.runs.results.timing import explain_clock_dependence, summarize_workload
 from fedlocal.settings.protocol import complete_paper_comparison
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.deviations import is_accepted, refuse_deviation
 from fedlocal.utils.files.checksums import digest_json
 from fedlocal.utils.files.reading import wrap_parse_errors
 from fedlocal.utils.files.run_layout import (
@@ -62,7 +63,7 @@ from fedlocal.utils.files.run_layout import (
 from fedlocal.utils.files.writing import OWNER_ONLY_MODE, delete_file, write_atomically
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.published import PUBLISHED
-from fedlocal.utils.run_warnings import get_logger, is_accepted, refuse_deviation
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.text import escape_control_characters
 
 log = get_logger(__name__)

@@ -13,7 +13,8 @@ from fedlocal.methods.method import Method, listen_for_lr_reads, overrides_hook
 from fedlocal.objective.network.frozen import QuantizedBase
 from fedlocal.objective.randomness.seeding import use_seeded_global_generators
 from fedlocal.utils.checks import HookError, MethodError
-from fedlocal.utils.run_warnings import refuse_deviation, warn
+from fedlocal.utils.deviations import refuse_deviation
+from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.snapshot import Snapshot
 from fedlocal.utils.torch_private import (
     Accessors,

@@ -10,7 +10,7 @@ import torch
 from omegaconf import DictConfig
 from torch import Tensor, nn
 
-from fedlocal.builders.preprocessing import ImageReading, read_image_format
+from fedlocal.builders.image_format import ImageReading, read_image_format
 from fedlocal.data.loaders.vision.image_files import convert_to_array, read_rgb
 from fedlocal.data.loaders.vision.imagefolder import is_hidden
 from fedlocal.data.pixels import Pixels, crop, standardize_uint8_images, stretch

@@ -8,7 +8,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from fedlocal.migrations import FORMAT, read_stored
-from fedlocal.migrations.results import list_unrecorded_report_files
+from fedlocal.migrations.outputs import list_unrecorded_report_files
 from fedlocal.utils.files.checksums import hash_file, update_checksums, verify_checksum
 from fedlocal.utils.files.reading import FileRefused, wrap_parse_errors
 from fedlocal.utils.files.run_layout import CURVES, FAILED, ORIGIN, REPORT_RECORD, SWEEP

@@ -24,8 +24,9 @@ from fedlocal.runs.results.result import Result
 from fedlocal.runs.trainers import SlotTrainer
 from fedlocal.runs.warnings_file import start_saving_warnings
 from fedlocal.utils.checks import list_causes
+from fedlocal.utils.deviations import DeviationRefused
 from fedlocal.utils.files.run_layout import CHECKPOINT
-from fedlocal.utils.run_warnings import DeviationRefused, record_warning, show_warnings_once
+from fedlocal.utils.run_warnings import record_warning, show_warnings_once
 
 MAX_SECONDS_WITHOUT_CHECKPOINT = 600
 

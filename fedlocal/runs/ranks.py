@@ -72,12 +72,8 @@ from fedlocal.runtime.distributed import (
     set_up_ranks,
 )
 from fedlocal.utils.checks import RankError
-from fedlocal.utils.run_warnings import (
-    DeviationRefused,
-    defer_refusals,
-    get_logger,
-    refuse_deviation,
-)
+from fedlocal.utils.deviations import DeviationRefused, defer_refusals, refuse_deviation
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves
 
 log = get_logger(__name__)

@@ -7,7 +7,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
-from fedlocal.migrations.results import migrate_wandb_row, read_last_wandb_round
+from fedlocal.migrations.outputs import migrate_wandb_row, read_last_wandb_round
 from fedlocal.tracking.tracker import (
     is_restricted,
     load_tracker_run_id,

@@ -22,15 +22,8 @@ from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.correction.chain import decay_of
 from fedlocal.slots.link_checks import report_stability
 from fedlocal.slots.strategy import Strategy
-from fedlocal.user_loop.agreement import (
-    Call,
-    CommonRound,
-    RoundAgreement,
-    WorkerGroups,
-    check_on_all_ranks,
-    connect_all_ranks,
-    gather_objects,
-)
+from fedlocal.user_loop.agreement import Call, CommonRound, RoundAgreement, check_on_all_ranks
+from fedlocal.user_loop.groups import WorkerGroups, connect_all_ranks, gather_objects
 from fedlocal.user_loop.model import UserModel, compute_checksum, copy_to_cpu
 from fedlocal.user_loop.optimizer import (
     RoundSteps,

@@ -16,13 +16,9 @@ from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.link_checks import check_compressor_formats, check_uplink_density
 from fedlocal.slots.strategy import Strategy
-from fedlocal.user_loop.agreement import (
-    CommonRound,
-    WorkerGroups,
-    broadcast_from_first,
-    describe_difference,
-)
+from fedlocal.user_loop.agreement import CommonRound, describe_difference
 from fedlocal.user_loop.bucket import Bucket, BucketSetup
+from fedlocal.user_loop.groups import WorkerGroups, broadcast_from_first
 from fedlocal.user_loop.model import (
     UserModel,
     compute_ordered_checksum,

@@ -1,8 +1,8 @@
-"""Give and collect a run's warnings, and refuse known deviations that the user has not accepted.
+"""Give warnings, and collect them for the run that caused them.
 
 Code warns through `get_logger`, with `warn` or with `print_warning`. Each of them also adds the
 message to the `WarningLog` of the current context, so the jobs of a stack keep separate logs.
-This module imports only `checks` of fedlocal, so that every package can use it.
+This module imports nothing of fedlocal, so that every package can use it.
 """
 
 import logging
@@ -19,8 +19,6 @@ from functools import lru_cache
 from threading import Thread, current_thread, main_thread
 from typing import Any, NamedTuple, cast
 from weakref import WeakSet
-
-from fedlocal.utils.checks import did_you_mean
 
 # The category of a message that is not a Python warning.
 LOG_CATEGORY = "log"
@@ -380,77 +378,3 @@ def silence_warnings() -> Iterator[None]:
             yield
     finally:
         logging.disable(level)
-
-
-log = get_logger(__name__)
-
-# docs/reference/model-checks.md describes each.
-DEVIATIONS = (
-    "class_lists", "column_names", "copied_targets", "copies", "initial_weights", "joined_lines",
-    "missing_codes", "mixed_labels", "model_state", "other_data", "partial_data", "refitting",
-    "seen_examples", "similar_names", "split_names", "unmoved_targets", "word_vectors",
-)  # fmt: skip
-
-_accepted = ContextVar("accepted_deviations", default=frozenset[str]())
-_deferred = ContextVar[list[str] | None]("deferred_refusals", default=None)
-
-
-class DeviationRefused(ValueError):
-    """A run would give another result than its user has asked for."""
-
-
-@contextmanager
-def accept(*names: str) -> Iterator[None]:
-    """Let the runs and loaders in a `with` block deviate on purpose, with a warning.
-
-    The command has the setting `accept=[NAME,...]` for this.
-
-    Args:
-        *names: The deviations, as their refusals name them.
-
-    Raises:
-        ValueError: A name is unknown.
-
-    >>> with accept("similar_names"):
-    ...     is_accepted("similar_names"), is_accepted("class_lists")
-    (True, False)
-    """
-    for name in names:
-        if name not in DEVIATIONS:
-            hint = did_you_mean(str(name), DEVIATIONS)
-            raise ValueError(f"accept has no name {name}{hint}; there are {', '.join(DEVIATIONS)}")
-    token = _accepted.set(_accepted.get().union(names))
-    try:
-        yield
-    finally:
-        _accepted.reset(token)
-
-
-@contextmanager
-def defer_refusals(messages: list[str]) -> Iterator[None]:
-    """Append the refusals of a `with` block to `messages`; the caller must raise them later."""
-    token = _deferred.set(messages)
-    try:
-        yield
-    finally:
-        _deferred.reset(token)
-
-
-def is_accepted(name: str) -> bool:
-    """Return whether the user has accepted a deviation."""
-    assert name in DEVIATIONS
-    return name in _accepted.get()
-
-
-def refuse_deviation(name: str, problem: str) -> None:
-    """Raise DeviationRefused with a problem and its remedy, or warn if `name` is accepted."""
-    if is_accepted(name):
-        log.warning("%s (accepted)", problem)
-        return
-    message = (
-        f"{problem}. If this is intended, set accept=[{name}], or in Python use `with"
-        f" fedlocal.accept({name!r}):`"
-    )
-    if (deferred := _deferred.get()) is None:
-        raise DeviationRefused(message)
-    deferred.append(message)

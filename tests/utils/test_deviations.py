@@ -6,7 +6,7 @@ import pytest
 
 import fedlocal
 from fedlocal import accept
-from fedlocal.utils.run_warnings import DEVIATIONS, refuse_deviation
+from fedlocal.utils.deviations import DEVIATIONS, refuse_deviation
 from tests.support.paths import ROOT
 
 

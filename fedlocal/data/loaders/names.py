@@ -15,7 +15,8 @@ from fedlocal.data.tables.files.cells import (
     is_number_in_either_notation,
     merge_fullwidth_spellings,
 )
-from fedlocal.utils.run_warnings import get_logger, refuse_deviation
+from fedlocal.utils.deviations import refuse_deviation
+from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 

@@ -23,8 +23,9 @@ from fedlocal.data.tables.files.cells import (
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.units import estimate_p10_p90, resolve_unit
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.machine.systems import quote_argument, sort_paths
-from fedlocal.utils.run_warnings import get_logger, refuse_deviation
+from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 

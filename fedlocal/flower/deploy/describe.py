@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, require_file
+from fedlocal.utils.deviations import accept
 from fedlocal.utils.files.reading import read_toml
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.run_warnings import accept
 from fedlocal.utils.text import escape_control_characters
 
 # Options that also apply when descriptions are merged, and those only for a single table.

@@ -51,7 +51,8 @@ from fedlocal.flower.protocol.refusals import (
     Refused,
     log_and_redact_error,
 )
-from fedlocal.flower.protocol.run_comparison import digest_run_setup, encode_inferred_scoring
+from fedlocal.flower.protocol.run_comparison import digest_run_setup
+from fedlocal.flower.protocol.site_scoring import encode_inferred_scoring
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.objective.checks.batch_checks import list_running_statistic_names
 from fedlocal.rounds.privacy.example import SiteAccount

@@ -2,14 +2,13 @@
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
 from errno import ESTALE
 from functools import partial
 from pathlib import Path
 from traceback import print_exception
 
 from flwr.app import RecordDict
-from torch import OutOfMemoryError, Tensor
+from torch import OutOfMemoryError
 
 from fedlocal.data.lazy.examples import is_data_loading_error
 from fedlocal.flower.host.event_log import (
@@ -19,29 +18,15 @@ from fedlocal.flower.host.event_log import (
     capture_warnings_in_site_log,
 )
 from fedlocal.flower.host.software import digest_code
-from fedlocal.flower.limits.required_settings import (
-    check_min_rows_per_train_loss,
-    check_round_plan_allowed,
-)
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
-from fedlocal.flower.node.build import get_or_build_node, get_reseeded_node
+from fedlocal.flower.node.build import get_or_build_node
 from fedlocal.flower.node.data import DataHistory, SiteSplit, get_or_create_file_tracker
 from fedlocal.flower.node.masked_replies import (
-    begin_masked_round,
-    check_secure_aggregation_weights,
     load_secure_aggregation_masker,
-    open_masked_sum_session,
     rotate_one_time_key,
 )
 from fedlocal.flower.node.method_node import MethodNode
-from fedlocal.flower.node.models import save_final_models
-from fedlocal.flower.node.node import LostError, Node, Responder, Response, SiteTask, StaleError
-from fedlocal.flower.node.private_site import (
-    apply_requested_noise_increase,
-    charge_steps_to_privacy_budget,
-    check_dp_sgd_request,
-    get_site_dp_mechanism,
-)
+from fedlocal.flower.node.node import LostError, Node, SiteTask, StaleError
 from fedlocal.flower.node.request import NodeRequest, OwnSite
 from fedlocal.flower.node.store import (
     MODEL,
@@ -51,6 +36,7 @@ from fedlocal.flower.node.store import (
     load_records,
     open_file_store,
 )
+from fedlocal.flower.node.strategy_responder import StrategyResponder
 from fedlocal.flower.protocol.handshake import (
     CODE_MISMATCH_WARNING,
     DATA,
@@ -64,15 +50,10 @@ from fedlocal.flower.protocol.handshake import (
 )
 from fedlocal.flower.protocol.records import (
     CLOSING,
-    EAGER,
     TrainRequest,
-    add_eager_fallback_flag,
     decode_run_spec,
     decode_train_request,
     encode_reply,
-    encode_score,
-    read_batch_positions,
-    read_restart_seed,
 )
 from fedlocal.flower.protocol.refusals import (
     DATA_CHANGED,
@@ -95,16 +76,12 @@ from fedlocal.flower.secure.messages import NEW_OFFER, encode_masked_reply
 from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.migrations.deployment import read_earlier_node_states
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.messages.packing import Header
-from fedlocal.rounds.messages.payload import pack_model, pack_upload
-from fedlocal.rounds.privacy.randomness import has_node_noise
-from fedlocal.rounds.run_state import Upload
 from fedlocal.rounds.simulation import Simulation, find_lr_schedule_round
 from fedlocal.settings.errors import describe_user_code_error
 from fedlocal.utils.checks import list_causes
+from fedlocal.utils.deviations import accept
 from fedlocal.utils.machine.device import describe_device, use_cudnn_determinism
-from fedlocal.utils.run_warnings import accept
-from fedlocal.vectors.trees import leaves, take
+from fedlocal.vectors.trees import leaves
 
 _TRANSIENT_ERRORS = MemoryError, OutOfMemoryError, TimeoutError, ConnectionError
 
@@ -339,104 +316,3 @@ def _log_site_event(site: OwnSite, text: str) -> None:
     """Write a dated line to the node's output and to the log in its folder."""
     print(add_timestamp(text), flush=True)
     append_event(site.folder, text)
-
-
-@dataclass(frozen=True)
-class StrategyResponder(Responder):
-    """Handler of the server's requests to a node whose clients train with a `Strategy`."""
-
-    node: Node
-
-    def respond(self, task: SiteTask) -> Response:
-        content = task.message.content
-        plan = task.request.delivery.plan
-        node = self._get_node_of_attempt(task)
-        if is_training := not (plan.scores or task.message.kind == "evaluate"):
-            check_round_plan_allowed(node.sim, plan, task.limits)
-        # An evaluation has the index of the next round.
-        round_number = (
-            find_lr_schedule_round(node.sim, plan) + 1 if is_training else plan.round_index
-        )
-        # Once any node has fallen back from traced to eager steps, all nodes do.
-        server_reason = "a node has stopped tracing" if EAGER in content else ""
-        node.sim.tracing.begin_round(round_number, round_number == node.sim.rounds, server_reason)
-        response = _compute_response(node, task)
-        # In a private or masked run, the flag could reveal something about the site's data.
-        is_private = node.sim.account is not None or node.sim.objective.private is not None
-        if not (EAGER in content or node.is_masked or is_private):
-            add_eager_fallback_flag(response.reply, node.sim.tracing)
-        return response
-
-    def save_models(self, task: SiteTask) -> None:
-        save_final_models(self._get_node_of_attempt(task), task)
-
-    def _get_node_of_attempt(self, task: SiteTask) -> Node:
-        """Return the node, reseeded after a restart, and for each run that uses its key."""
-        seed = read_restart_seed(task.message.content)
-        if seed is None and not has_node_noise(self.node.sim):
-            return self.node
-        return get_reseeded_node(self.node, task.request.run, seed)
-
-
-def _compute_response(node: Node, task: SiteTask) -> Response:
-    """Enforce the site's rules, and compute the requested scores, models, gradients or updates."""
-    node_request, request, store, masker, site, limits = task
-    delivery = request.delivery
-    node = apply_requested_noise_increase(node, node_request.content, limits)
-    check_dp_sgd_request(node, request, node_request.content)
-    if delivery.plan.scores:
-        scores = [*node.score_clients(store, delivery)]
-        return Response(encode_reply([*map(encode_score, scores)]), scores=scores)
-    masked_sum = masker and open_masked_sum_session(masker, node, node_request, request)
-    if node_request.kind == "evaluate":
-        models = node.compute_start_models(store, delivery)
-        return Response(_encode_vector_reply(node, request, models))
-    positions = read_batch_positions(node_request.content, node.sim.batch_order)
-    if limits.least_rows and get_site_dp_mechanism(node) is None:
-        check_min_rows_per_train_loss(node.sim, delivery.plan, positions, limits.least_rows)
-    if masked_sum:
-        check_secure_aggregation_weights(masked_sum, request, limits)
-    if masked_sum and site.folder:
-        if begin_masked_round(masked_sum, task):
-            node = replace(node, resets_corrections=True)
-    if delivery.plan.gradients_only:
-        gradients = node.compute_gradients(store, delivery)
-        if masked_sum:
-            return Response(masked_sum.mask_gradients(gradients))
-        return Response(_encode_vector_reply(node, request, gradients))
-    with charge_steps_to_privacy_budget(node, store, request, limits):
-        states, uploads = node.train(store, delivery, positions)
-    if masked_sum:
-        reply = masked_sum.mask_uploads(uploads)
-    else:
-        reply = _encode_upload_reply(node, request, uploads)
-    losses = () if uploads is None or node.sim.objective.private else uploads.loss.tolist()
-    return Response(reply, states, losses)
-
-
-def _encode_upload_reply(
-    node: Node, train_request: TrainRequest, uploads: Upload | None
-) -> RecordDict:
-    """Serialize the clients' training results into the reply to the server, one payload each.
-
-    `uploads` has one row for each client in the request, and is None if the request has no clients.
-    """
-    plan = train_request.delivery.plan
-    dtype = node.sim.start.dtype
-    payloads = []
-    for row, (client, steps) in enumerate(zip(plan.members, plan.steps, strict=True)):
-        examples = sum(len(chunk) for chunk in node.sim.clients.chunks[client])
-        header = Header(int(client), plan.round_index, examples, int(steps))
-        payloads.append(pack_upload(node.sim.messages.upload, take(uploads, row), header, dtype))
-    return encode_reply(payloads)
-
-
-def _encode_vector_reply(node: Node, train_request: TrainRequest, vectors: Tensor) -> RecordDict:
-    """Return a reply with one uncompressed model or gradient for each requested client."""
-    plan = train_request.delivery.plan
-    return encode_reply(
-        [
-            pack_model(node.sim.messages.model, vector, int(client), plan.round_index)
-            for client, vector in zip(plan.members, vectors, strict=True)
-        ]
-    )

@@ -14,7 +14,7 @@ import torch
 from flwr.app import RecordDict
 from torch import Tensor
 
-from fedlocal.builders.preprocessing import ImageFormat
+from fedlocal.builders.image_format import ImageFormat
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node.request import NodeRequest, OwnSite

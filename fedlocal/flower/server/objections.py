@@ -18,7 +18,7 @@ from fedlocal.flower.protocol.refusals import (
     is_transient_refusal,
     read_refusal_cause,
 )
-from fedlocal.flower.protocol.run_comparison import decode_inferred_scoring
+from fedlocal.flower.protocol.site_scoring import decode_inferred_scoring
 from fedlocal.flower.protocol.sites import PayloadCount, Site
 from fedlocal.flower.protocol.transport import NodesMissing, PendingReply
 from fedlocal.utils.source_code import __version__

@@ -44,13 +44,13 @@ from fedlocal.objective.precision import (
     widen_to_float32,
 )
 from fedlocal.objective.randomness.seeding import use_seeded_global_generators
-from fedlocal.objective.steps.batch_reader import compute_target_weights
 from fedlocal.objective.steps.micro_batches import (
     ACCUMULATE_ADVICE,
     LossDivisorTracker,
     backward_in_micro_batches,
     split_evenly,
 )
+from fedlocal.objective.steps.target_weights import compute_target_weights
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.rng import draw_probe_noise, use_global_seed
 from fedlocal.vectors.trees import is_present, leaves, load_flat_vector, tree_map

@@ -21,7 +21,8 @@ from fedlocal.objective.checks.dry_run import (
 from fedlocal.objective.network.model import copy_model_sharing_frozen
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.randomness.seeding import KeyedRandomMode, use_seeded_global_generators
-from fedlocal.objective.steps.batch_reader import Trimming, find_padding_target
+from fedlocal.objective.steps.batch_reader import Trimming
+from fedlocal.objective.steps.target_weights import find_padding_target
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

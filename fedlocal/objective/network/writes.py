@@ -26,7 +26,7 @@ from fedlocal.objective.network.frozen import (
     find_shareable_frozen_parameters,
     get_sparse_indices_and_values,
 )
-from fedlocal.utils.run_warnings import refuse_deviation
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.torch_private import get_parameter_and_buffer_dicts
 
 # Bytes of frozen parameters up to which a watched gradient compares all of them.

@@ -20,7 +20,7 @@ from fedlocal.objective.scoring.evidence import (
     remove_axis,
     sums_to_one,
 )
-from fedlocal.objective.steps.batch_reader import is_standard_cross_entropy
+from fedlocal.objective.steps.target_weights import is_standard_cross_entropy
 
 # Probability of the predicted class in a probe.
 _CERTAINTY = 0.875

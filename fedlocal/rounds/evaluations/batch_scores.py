@@ -23,7 +23,7 @@ from fedlocal.objective.precision import call_in_at_least_float32
 from fedlocal.objective.scoring.decision import AccuracyCounts, Decision, convert_targets_to_labels
 from fedlocal.objective.scoring.inference import prepare_outputs_for_metrics
 from fedlocal.objective.scoring.metric_counts import MetricCounts, can_compute_from_counts
-from fedlocal.objective.steps.batch_reader import is_mean_over_tokens, is_standard_cross_entropy
+from fedlocal.objective.steps.target_weights import is_mean_over_tokens, is_standard_cross_entropy
 from fedlocal.rounds.evaluations.extra_metrics import (
     NO_METRICS,
     CustomMetrics,

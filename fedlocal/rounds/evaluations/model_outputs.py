@@ -37,7 +37,7 @@ from fedlocal.objective.network.frozen import copy_sharing_frozen
 from fedlocal.objective.network.model import has_only_builtin_layers
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.scoring.metric_counts import can_compute_from_counts
-from fedlocal.objective.steps.batch_reader import is_mean_over_tokens
+from fedlocal.objective.steps.target_weights import is_mean_over_tokens
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
 from fedlocal.utils.machine.memory import is_out_of_memory
 from fedlocal.utils.machine.threads import run_in_threads

@@ -21,7 +21,7 @@ from fedlocal.objective.precision import call_in_at_least_float32
 from fedlocal.objective.scoring.decision import AccuracyCounts, count_correct
 from fedlocal.objective.scoring.inference import prepare_outputs_for_metrics
 from fedlocal.objective.scoring.metric_counts import MetricCounts
-from fedlocal.objective.steps.batch_reader import compute_target_weights, is_mean_over_tokens
+from fedlocal.objective.steps.target_weights import compute_target_weights, is_mean_over_tokens
 from fedlocal.rounds.evaluations.extra_metrics import (
     NO_METRICS,
     CustomMetrics,

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from fedlocal import __version__, load_ledger
-from fedlocal.flower.node import handlers
+from fedlocal.flower.node import handlers, strategy_responder
 from fedlocal.flower.protocol.refusals import (
     RUN_MISMATCH,
     add_site_name_and_version,
@@ -241,14 +241,14 @@ def test_a_misconfigured_site_that_connects_first_does_not_decide(lab, count):
 
 def test_a_site_that_fails_for_a_while_is_waited_for(lab, monkeypatch):
     lab.use_only("north", "south")
-    trained, failures = handlers._encode_upload_reply, iter(range(5))
+    trained, failures = strategy_responder._encode_upload_reply, iter(range(5))
 
     def failing(node, *others):
         if node.clients[0] == 1 and next(failures, None) is not None:
             raise OSError("the disk is full")
         return trained(node, *others)
 
-    monkeypatch.setattr(handlers, "_encode_upload_reply", failing)
+    monkeypatch.setattr(strategy_responder, "_encode_upload_reply", failing)
     lab.run("strategy=vrl_sgd rounds=2")
     assert lab.answered() == [2, 2] and next(failures, None) is None
 

@@ -10,7 +10,7 @@ from fedlocal import read_rows
 from fedlocal.builders.run import build
 from fedlocal.flower.limits.required_settings import check_config_meets_site_rules
 from fedlocal.flower.limits.settings import Limits
-from fedlocal.flower.node import handlers
+from fedlocal.flower.node import handlers, strategy_responder
 from fedlocal.flower.protocol import transport
 from fedlocal.flower.protocol.refusals import Declined
 from fedlocal.flower.protocol.transport import NodesMissing
@@ -206,13 +206,13 @@ def test_a_site_that_crashes_in_every_handshake_stops_the_run(shared, monkeypatc
 
 
 def test_a_site_that_keeps_failing_stops_the_run(lab, monkeypatch):
-    compute = handlers._compute_response
+    compute = strategy_responder._compute_response
 
     def fail(node, task):
         assert task.site.name != "west"
         return compute(node, task)
 
-    monkeypatch.setattr(handlers, "_compute_response", fail)
+    monkeypatch.setattr(strategy_responder, "_compute_response", fail)
     delay_replies(lab, monkeypatch, north=2, south=2)
     with pytest.raises(NodesMissing, match="site west has failed in 3"):
         lab.run(PLAIN, REAL)

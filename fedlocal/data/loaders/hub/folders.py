@@ -16,6 +16,7 @@ from fedlocal.data.loaders.class_lists import (
 from fedlocal.data.loaders.hub.splits import assign_files_to_splits, check_example_count
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.files.frames import read_table_file
+from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.files.reading import (
     FileRefused,
     is_macos_metadata,
@@ -23,7 +24,7 @@ from fedlocal.utils.files.reading import (
     wrap_parse_errors,
 )
 from fedlocal.utils.machine.systems import sort_paths
-from fedlocal.utils.run_warnings import get_logger, refuse_deviation
+from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 

@@ -12,7 +12,8 @@ from typing import Any
 from fedlocal.data.loaders.class_lists import find_conflicting_label_columns, read_parquet_hf_schema
 from fedlocal.data.loaders.hub.folders import list_json_and_csv_files, list_parquet_files
 from fedlocal.data.loaders.hub.splits import refuse_partial_data
-from fedlocal.utils.run_warnings import get_logger, refuse_deviation
+from fedlocal.utils.deviations import refuse_deviation
+from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 

@@ -33,7 +33,7 @@ from fedlocal.data.tables.machines.agreement import (
 )
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import list_causes
-from fedlocal.utils.run_warnings import refuse_deviation
+from fedlocal.utils.deviations import refuse_deviation
 
 # Note on every error in loading a machine's local data.
 LOADING_ERROR_NOTE = "while loading this site's data"

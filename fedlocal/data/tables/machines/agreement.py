@@ -17,7 +17,8 @@ from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.fitting import Category, ColumnRule, Number
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.units import resolve_unit
-from fedlocal.utils.run_warnings import get_logger, refuse_deviation
+from fedlocal.utils.deviations import refuse_deviation
+from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 

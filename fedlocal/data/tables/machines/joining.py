@@ -45,7 +45,8 @@ from fedlocal.data.tables.overview import (
 from fedlocal.data.tables.preparation import Preparation, list_fitted_statistic_names
 from fedlocal.data.tables.units import describe_range_gap, format_range_warnings, resolve_unit
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.run_warnings import get_logger, refuse_deviation
+from fedlocal.utils.deviations import refuse_deviation
+from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
