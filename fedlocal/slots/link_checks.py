@@ -48,8 +48,9 @@ def check_compressor_formats(strategy: Strategy, flat_params: Tensor) -> None:
     for slot in ("uplink", "downlink"):
         compressor: Compressor = getattr(strategy, slot)
         noise = flat_params.new_zeros(compressor.noise_size(size))
-        zeros = torch.zeros_like(flat_params)
-        message, _ = compressor.encode(zeros, compressor.init(flat_params), noise)
+        message, _ = compressor.encode(
+            torch.zeros_like(flat_params), compressor.init(flat_params), noise
+        )
         name = f"{slot}={compressor}"
         for tensor, field in _pair_tensors_with_fields(name, message, compressor.layout(size)):
             if tensor.numel() != field.length:

@@ -186,8 +186,8 @@ class Stacks(FactorLink, ForwardsUpdates):
         rows = zip(clients.tolist(), info.read, received, info.scale * info.weights, strict=True)
         for client, start, change, weight in rows:
             model = start + change
-            weighted = _scatter_values(model, b_indices, weight * _gather_values(model, b_indices))
-            body = _gather_values(weighted, self._parts[client])
+            model = _scatter_values(model, b_indices, weight * _gather_values(model, b_indices))
+            body = _gather_values(model, self._parts[client])
             parts[client] = OptionalField(torch.ones_like(parts[client].flag), body[None])
         return message._replace(parts=tuple(parts))
 

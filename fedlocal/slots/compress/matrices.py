@@ -249,13 +249,10 @@ class DCT(CompressorWrapper):
 
     def invert(self, coefficients: Tensor) -> Tensor:
         """Apply the inverse DCT to each chunk of the coefficients [P]; return a vector [P]."""
-        layers = []
-        for tiling, left, spectra, right in self._split_with_bases(coefficients):
-            chunks = left @ spectra @ right.T
-            magnitudes = chunks.abs()
-            tolerance = ROUNDING_ULPS * torch.finfo(chunks.dtype).eps
-            rounding = tolerance * magnitudes.amax((1, 2), keepdim=True)
-            layers.append(tiling.join_chunks(torch.where(magnitudes < rounding, 0.0, chunks)))
+        layers = [
+            tiling.join_chunks(_zero_rounding_errors(left @ spectra @ right.T))
+            for tiling, left, spectra, right in self._split_with_bases(coefficients)
+        ]
         return torch.cat(layers)
 
     def _split_with_bases(self, v: Tensor) -> list[tuple[Tiling, Tensor, Tensor, Tensor]]:
@@ -274,6 +271,13 @@ def _build_dct_basis(points: int, like: Tensor) -> Tensor:
     steps = torch.outer(2 * torch.arange(points) + 1, torch.arange(points)) % (4 * points)
     basis = torch.cos(pi / (2 * points) * steps.double())
     return (basis / basis.norm(dim=0)).to(like.dtype).to(like.device)
+
+
+def _zero_rounding_errors(chunks: Tensor) -> Tensor:
+    """Return the chunks [n, height, width] with entries as small as rounding errors set to 0."""
+    magnitudes = chunks.abs()
+    rounding = ROUNDING_ULPS * torch.finfo(chunks.dtype).eps * magnitudes.amax((1, 2), keepdim=True)
+    return torch.where(magnitudes < rounding, 0.0, chunks)
 
 
 class Factors(NamedTuple):

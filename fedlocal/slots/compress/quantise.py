@@ -324,8 +324,8 @@ class BinMeans(Compressor):
         offset = unit.mean() - unit
         width = self.sigmas / bins * l2_norm(offset) / sqrt(max(1, v.shape[0] - 1))
         # A non-finite value propagates to the mean of its bin.
-        positions = offset / _to_safe_divisor(width) + bins // 2
-        codes = positions.round().nan_to_num(0.0).clamp(0, bins - 1)
+        codes = (offset / _to_safe_divisor(width) + bins // 2).round().nan_to_num(0.0)
+        codes = codes.clamp(0, bins - 1)
         # Avoid scatter_add, whose running sum loses precision on long vectors.
         masks = (codes == code for code in range(bins))
         means = torch.stack([torch.where(m, unit, 0.0).sum() / m.sum().clamp(min=1) for m in masks])

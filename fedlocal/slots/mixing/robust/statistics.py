@@ -45,8 +45,8 @@ def trimmed_mean(rows: Tensor, weights: Tensor, trim_fraction: float) -> Tensor:
     """
     values, sorted_weights = _sort_columns_with_weights(rows, weights)
     cumulative = sorted_weights.cumsum(0)
-    preceding = cumulative - sorted_weights
-    kept = cumulative.clamp(max=1 - trim_fraction) - preceding.clamp(min=trim_fraction)
+    kept = cumulative.clamp(max=1 - trim_fraction)
+    kept -= (cumulative - sorted_weights).clamp(min=trim_fraction)
     # Mask instead of multiplying by zero, because trimmed values may be infinite.
     kept = torch.where(kept > WEIGHT_TOLERANCE, kept, 0.0)
     parts = torch.where(kept > 0, values, 0.0) * (kept / kept.sum(0)).to(rows.dtype)
