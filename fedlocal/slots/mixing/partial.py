@@ -85,7 +85,7 @@ class PartialMean(WeightedMean, KeepsLocalModel, HasInstabilities):
     def remember(
         self, x: Tensor, held: Tensor, uplink: Compressor, noise: Tensor
     ) -> PartialClientState:
-        """Raise ValueError unless the uplink sends this rule's mask, which its noise identifies."""
+        """Return the client's state; raise ValueError unless the uplink sends this rule's mask."""
         if not isinstance(uplink, Masked) or uplink.mask != self.mask:
             raise ValueError(
                 f"uplink={uplink} does not send {self.mask}, which this method averages; give the"
