@@ -64,7 +64,7 @@ from fedlocal.slots.period import period_of
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.machine.device import check_model_fits_in_memory, pick_device
 from fedlocal.utils.user_code import read_signature
-from fedlocal.vectors.rng import use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 
 # Hooks that may change how batches and targets are passed to the model.
 _BATCH_HANDLING_HOOKS = ("train", "evaluate", "setup_server", "setup_client")

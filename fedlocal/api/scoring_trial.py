@@ -33,7 +33,7 @@ from fedlocal.objective.scoring.inference import infer_scoring
 from fedlocal.objective.steps.batch_reader import Trimming
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.rng import use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 
 log = get_logger(__name__)
 

@@ -25,7 +25,7 @@ from fedlocal.settings.user_modules import (
     unload_user_modules,
 )
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.rng import (
+from fedlocal.vectors.global_rng import (
     get_changed_rng_states,
     get_global_rng_states,
     set_global_rng_states,

@@ -23,7 +23,8 @@ from fedlocal.utils.torch_private import (
     reset_autocast_nesting,
     restore_autocast_nesting,
 )
-from fedlocal.vectors.rng import Purpose, create_generator, use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
+from fedlocal.vectors.rng import Purpose, create_generator
 
 # The position of a hook selects its random numbers, so only append.
 HOOKS = ("setup_server", "setup_client", "broadcast", "train", "aggregate", "evaluate")

@@ -67,7 +67,7 @@ from fedlocal.utils.files.run_layout import (
 )
 from fedlocal.utils.run_warnings import get_logger, suppress_warnings
 from fedlocal.utils.user_code import read_signature
-from fedlocal.vectors.rng import use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 from fedlocal.vectors.trees import BufferSpec
 
 log = get_logger(__name__)

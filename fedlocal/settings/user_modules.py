@@ -39,7 +39,7 @@ def track_imports(import_path: str, is_import: bool = True) -> Iterator[None]:
             user's.
     """
     # It imports torch, which help and completion do not need.
-    from fedlocal.vectors.rng import get_changed_rng_states, get_global_rng_states
+    from fedlocal.vectors.global_rng import get_changed_rng_states, get_global_rng_states
 
     root_package = get_top_level_package(import_path)
     loaded_before = {*sys.modules}

@@ -1,34 +1,20 @@
-"""Random numbers as a function of (seed, purpose, client, round), and the global generators.
+"""Random numbers as a function of (seed, purpose, client, round).
 
 No stream has a global state, so batches, cohorts and quantization noise are the same in every
 runtime, for any grouping of clients, and after a resume. A `SecretKey` takes the place of the seed
-where nobody may repeat the numbers.
+where nobody may repeat the numbers. Reports import this module, so it must not import torch.
 """
 
 import hashlib
 import os
-import pickle
-import random
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
-from typing import Any
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
 UINT64_MASK = (1 << 64) - 1
 _KEY_BYTES = 32
-
-# Bound here, so that `capture_global_seed_calls` does not take our own seeds for a user's.
-_seed_python = random.seed
-_seed_numpy = np.random.seed
-
-# Drawing is several times slower than copying, so longer noise repeats. With a prime period, the
-# rows of a layer still differ.
-_PERIOD = 262_139
 
 
 class SecretKey(int):
@@ -170,105 +156,3 @@ def _splitmix64(state: NDArray[np.uint64]) -> NDArray[np.uint64]:
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return z ^ (z >> np.uint64(31))
-
-
-@contextmanager
-def use_global_seed(seed: int) -> Iterator[None]:
-    """Seed the global random generators of Python, NumPy and PyTorch (CPU) for a `with` block.
-
-    `seed` must be below 2^32. The generators' previous states are restored on exit.
-    """
-    states = get_global_rng_states()
-    try:
-        set_global_seeds(seed)
-        yield
-    finally:
-        set_global_rng_states(states)
-
-
-@contextmanager
-def use_torch_seed_for_other_rngs() -> Iterator[None]:
-    """Seed Python's and NumPy's global generators with `torch.initial_seed()` for a `with` block.
-
-    This makes user code that draws from these generators reproducible. Their previous states are
-    restored on exit.
-    """
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()
-    seed = torch.initial_seed()
-    try:
-        random.seed(seed)
-        np.random.seed(divmod(seed, 1 << 32))
-        yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
-
-
-def set_global_seeds(seed: int) -> None:
-    """Seed the global random generators of Python, NumPy and PyTorch (CPU); `seed` < 2^32."""
-    _seed_python(seed)
-    _seed_numpy(seed)
-    # `torch.manual_seed` also visits all devices, which takes half a millisecond.
-    torch.default_generator.manual_seed(seed)
-
-
-def get_global_rng_states() -> dict[str, Any]:
-    """Return the global CPU random generators' states, keyed by "python", "numpy" and "torch"."""
-    return {
-        "python": random.getstate(),
-        "numpy": np.random.get_state(),
-        "torch": torch.get_rng_state(),
-    }
-
-
-def set_global_rng_states(states: Mapping[str, Any]) -> None:
-    """Restore global random generators from states keyed by "python", "numpy" or "torch".
-
-    A generator whose key is missing is left unchanged.
-    """
-    setters = {
-        "python": random.setstate,
-        "numpy": np.random.set_state,
-        "torch": torch.set_rng_state,
-    }
-    for name, state in states.items():
-        setters[name](state)
-
-
-def get_changed_rng_states(previous_states: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the current states of the global random generators that changed since a snapshot.
-
-    The snapshot `previous_states` and the result are keyed by "python", "numpy" or "torch". Only
-    the generators in the snapshot are compared.
-    """
-    current = get_global_rng_states()
-    return {
-        name: current[name]
-        for name in previous_states
-        if _serialize_rng_state(current[name]) != _serialize_rng_state(previous_states[name])
-    }
-
-
-def _serialize_rng_state(state: Any) -> bytes:
-    """Return a random generator's state as bytes, so that states can be compared."""
-    return pickle.dumps(state.numpy() if isinstance(state, torch.Tensor) else state)
-
-
-def draw_probe_noise(like: Tensor, generator: torch.Generator, is_uniform: bool = False) -> Tensor:
-    """Draw random values with which fedlocal's checks of a model perturb parameters or inputs.
-
-    The values are standard normal, or uniform in [-1, 1), with the shape, dtype and device of
-    `like`. `generator` is on the CPU. For speed, the values repeat after `_PERIOD` elements, so
-    they are unfit for training or privacy.
-    """
-    block = torch.empty(min(like.numel(), _PERIOD), device="cpu")
-    if is_uniform:
-        block.uniform_(-1, 1, generator=generator)
-    else:
-        block.normal_(generator=generator)
-    noise = like.new_empty(like.shape)
-    block = block.to(like)
-    for part in noise.view(-1).split(_PERIOD):
-        part.copy_(block[: len(part)])
-    return noise

@@ -30,7 +30,7 @@ from fedlocal.objective.randomness import seeding as keyed_random
 from fedlocal.runtime.tracing.backends import count_flops
 from fedlocal.runtime.tracing.trace import record_graph
 from fedlocal.utils import torch_private
-from fedlocal.vectors.rng import use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 from tests.support.user_loop import single_rank
 
 FLOWER = Path(flwr.__file__).parent

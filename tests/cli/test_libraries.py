@@ -9,7 +9,7 @@ pytestmark = pytest.mark.extended
 
 SCRIPT = """
 import gc, sys, types
-from fedlocal.cli.main import import_libraries_and_freeze_gc
+from fedlocal.cli.hydra_job import import_libraries_and_freeze_gc
 
 # Stands in for torch and the code of a run.
 sys.modules["fedlocal.builders.run"] = types.ModuleType("build")

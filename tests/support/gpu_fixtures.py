@@ -32,7 +32,7 @@ def engine_in_process(monkeypatch, capsys):
         before = capsys.readouterr().out
         with monkeypatch.context() as apart:
             # The server is another process, which knows nothing of the command's.
-            apart.setattr("fedlocal.builders.job.NOTICES", DuplicateLogFilter())
+            apart.setattr("fedlocal.builders.banner.NOTICES", DuplicateLogFilter())
             apart.setattr(HydraConfig.instance(), "cfg", None)
             apart.setattr(GlobalHydra.instance(), "hydra", None)
             if composed:

@@ -54,7 +54,7 @@ def test_ulimit_counts():
 
 KEPT = """
 import resource, psutil
-from fedlocal.utils import memory
+from fedlocal.utils.machine import memory
 
 def faults():
     before = resource.getrusage(0).ru_minflt

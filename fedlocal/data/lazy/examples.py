@@ -23,13 +23,8 @@ from fedlocal.data.lazy.loader_options import LoaderOptions, unpack_loader
 from fedlocal.data.lazy.structures import hash_nested_values, is_array, map_nested_values
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.files.reading import FileRefused
-from fedlocal.vectors.rng import (
-    Purpose,
-    create_generator,
-    derive_client_rng_keys,
-    set_global_seeds,
-    use_global_seed,
-)
+from fedlocal.vectors.global_rng import set_global_seeds, use_global_seed
+from fedlocal.vectors.rng import Purpose, create_generator, derive_client_rng_keys
 
 # Beginnings of the notes on errors of the user's code.
 _READING_NOTE = "while reading"

@@ -20,7 +20,7 @@ from torch.utils.data import (
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.rng import use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 
 log = get_logger(__name__)
 

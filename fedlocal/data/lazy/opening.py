@@ -48,7 +48,7 @@ from fedlocal.data.lazy.stream import (
 from fedlocal.data.lazy.structures import is_flat_xy_pair
 from fedlocal.data.pixels import Pixels
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.rng import use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 
 log = get_logger(__name__)
 

@@ -17,7 +17,7 @@ from fedlocal.data.lazy.inputs import CollatedInputs, StreamedInputs
 from fedlocal.data.lazy.structures import move_and_cast_batch
 from fedlocal.data.pixels import Scale
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.rng import use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 
 
 @dataclass(frozen=True, eq=False)

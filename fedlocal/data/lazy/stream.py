@@ -35,7 +35,7 @@ from fedlocal.data.lazy.structures import (
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.files.reading import FileRefused
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.rng import set_global_seeds
+from fedlocal.vectors.global_rng import set_global_seeds
 
 log = get_logger(__name__)
 

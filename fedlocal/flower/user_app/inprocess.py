@@ -48,7 +48,7 @@ from fedlocal.flower.host.flower_internals import (
     set_id_from_content,
     use_server_identity,
 )
-from fedlocal.vectors.rng import use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 
 log = getLogger("flwr")
 

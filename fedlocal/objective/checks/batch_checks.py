@@ -57,8 +57,8 @@ from fedlocal.objective.objective import Buffers, Loss, Objective
 from fedlocal.objective.randomness.seeding import Randomness
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import warn
-from fedlocal.vectors.rng import draw_probe_noise
 from fedlocal.vectors.trees import leaves, tree_map
+from fedlocal.vectors.trial_noise import draw_probe_noise
 
 # Eager steps with seeded generators are right whatever a model draws.
 _UNKNOWN_TRAITS = ModelTraits(

@@ -52,8 +52,9 @@ from fedlocal.objective.steps.micro_batches import (
 )
 from fedlocal.objective.steps.target_weights import compute_target_weights
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.rng import draw_probe_noise, use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 from fedlocal.vectors.trees import is_present, leaves, load_flat_vector, tree_map
+from fedlocal.vectors.trial_noise import draw_probe_noise
 
 log = get_logger(__name__)
 

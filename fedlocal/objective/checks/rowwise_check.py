@@ -47,8 +47,9 @@ from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.randomness.seeding import use_seeded_global_generators
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.rng import draw_probe_noise, use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 from fedlocal.vectors.trees import is_present, leaves
+from fedlocal.vectors.trial_noise import draw_probe_noise
 
 # Number of examples whose outputs are compared, and the batch sizes at which they are computed.
 SMALL_BATCH = 8

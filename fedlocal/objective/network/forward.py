@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from fedlocal.data.lazy.inputs import LAST_READ_EXAMPLE, CollatedInputs
 from fedlocal.objective.precision import MIXED_RESULTS_MESSAGE, is_precomputed_loss
 from fedlocal.utils.checks import HookError
-from fedlocal.vectors.rng import use_torch_seed_for_other_rngs
+from fedlocal.vectors.global_rng import use_torch_seed_for_other_rngs
 
 FORWARD_ADVICE = (
     "give a function f(model, batch) that returns (output, target) or the loss, as"

@@ -20,7 +20,8 @@ from fedlocal.objective.network.model import copy_model_sharing_frozen
 from fedlocal.objective.precision import call_in_at_least_float32
 from fedlocal.objective.randomness.seeding import use_seeded_global_generators
 from fedlocal.utils.run_warnings import suppress_warnings
-from fedlocal.vectors.rng import draw_probe_noise, use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
+from fedlocal.vectors.trial_noise import draw_probe_noise
 
 # Steps by which all trained parameters are moved. The small ones keep a deep network finite.
 _PERTURBATION_STEPS = (2.0, -2.0, 0.05, -0.05)

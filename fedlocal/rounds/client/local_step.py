@@ -24,7 +24,7 @@ from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.correction import Chain
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.correction.chain import apply_post_step_corrections, has_post_step_correction
-from fedlocal.vectors.rng import use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 from fedlocal.vectors.trees import ParamSpec, Tree, is_absent, is_present, select
 
 

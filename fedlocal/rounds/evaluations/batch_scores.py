@@ -45,7 +45,7 @@ from fedlocal.rounds.evaluations.scoring import (
     sum_target_weights,
 )
 from fedlocal.utils.checks import HookError
-from fedlocal.vectors.rng import use_torch_seed_for_other_rngs
+from fedlocal.vectors.global_rng import use_torch_seed_for_other_rngs
 from fedlocal.vectors.trees import leaves, tree_map
 
 Loss = Callable[..., Tensor]

@@ -29,7 +29,7 @@ from fedlocal.rounds.evaluations.model_outputs import (
 )
 from fedlocal.rounds.evaluations.scoring import Examples, Scores
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.vectors.rng import use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 
 
 def compute_model_metrics(

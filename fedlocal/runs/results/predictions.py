@@ -24,7 +24,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.predictions_file import MAX_LISTED_CLIENTS, NO_CLASS, Predictions
 from fedlocal.runs.results.result import Result, get_averaged_buffers
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.vectors.rng import use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 from fedlocal.vectors.rows import LazyRows
 from fedlocal.vectors.running_sums import split_row_indices
 from fedlocal.vectors.trees import expand, take

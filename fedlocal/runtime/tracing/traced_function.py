@@ -35,8 +35,8 @@ from fedlocal.runtime.tracing.trace import (
 )
 from fedlocal.utils.machine.threads import raise_if_canceled
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.rng import draw_probe_noise
 from fedlocal.vectors.trees import ParamSpec, Tree, iter_leaf_rows, leaves, tree_map, unflatten_like
+from fedlocal.vectors.trial_noise import draw_probe_noise
 
 log = get_logger(__name__)
 

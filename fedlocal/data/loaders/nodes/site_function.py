@@ -36,7 +36,7 @@ from fedlocal.data.tables.fitting import Target
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.files.reading import require_regular_file
-from fedlocal.vectors.rng import use_global_seed
+from fedlocal.vectors.global_rng import use_global_seed
 
 TABLE_REQUIRED_MESSAGE = (
     "a budget and allow.preparation need a table, but this site's data are a function"
