@@ -155,7 +155,7 @@ def convert_like_training_data(
 ) -> tuple[Tensor, Tensor]:
     """Move a further dataset, such as a test set, to the device and dtypes of the training data.
 
-    Float targets [n] become [n, 1] if the training targets are one column.
+    `inputs` is [n, ...]. Float targets [n] become [n, 1] if the training targets are one column.
 
     Raises:
         ValueError: The examples still differ from the training examples in shape or dtype.
@@ -174,7 +174,7 @@ def reject_list_of_test_sets(
     """Raise ValueError if the user has passed a list of test sets where one is expected.
 
     Each (x, y) in a list would be misread as a single example. The mistake is recognized by a first
-    x that has the shape of a whole batch of training inputs.
+    x that has the shape of a whole batch of `train_inputs` [n, ...].
     """
     first = test_data[0] if isinstance(test_data, list) and test_data else None
     shape = getattr(first[0], "shape", None) if isinstance(first, tuple) and first else None

@@ -172,7 +172,7 @@ def flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tenso
     memory.
 
     Returns:
-        The vector of the parameters that clients exchange, and the vectors of the personal
+        The vector [P] of the parameters that clients exchange, and the vectors of the personal
         parameters and the buffers. `layout` assigns the tensors to these three groups.
     """
     named = dict(model.named_parameters()) | dict(model.named_buffers())

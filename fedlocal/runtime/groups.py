@@ -172,8 +172,9 @@ def pad_and_stack_round_inputs(
 ) -> PaddedWork:
     """Pad and stack the mini-batches, learning rates and other round inputs of G clients for vmap.
 
-    Per-step tensors are [steps, G, ...]. The caller ensures that the clients' mini-batches have
-    equal sizes or may be padded.
+    `client_positions` [G] selects the clients in `cohort_work`. Per-step tensors are
+    [steps, G, ...]. The caller ensures that the clients' mini-batches have equal sizes or may be
+    padded.
 
     `like` has the run's dtype and device. `can_pad` returns whether a client's whole dataset may be
     split into padded chunks, and is called only if the strategy needs full-batch gradients or

@@ -91,6 +91,7 @@ def check_uplink_density(strategy: Strategy, flat_params: Tensor) -> None:
     coordinate-wise median returns mostly zeros.
 
     The check sends a random normal vector over the uplink, and counts the nonzero decoded values.
+    The vector is as long as the model's `flat_params` [P].
     """
     uplink = strategy.uplink
     mixing = strategy.mixing

@@ -35,6 +35,7 @@ def pack_bits(values: NDArray[np.int64], bits: int) -> NDArray[np.uint8]:
             part = np.pad(part, (0, -len(part) % layout.integers))
         joined = _pack_lanes(part.view("<u8"), layout.lane, bits)
         # Concatenate each group's fields of `width` bits. A field may span two words.
+        # `fields` is [groups in the block, fields per group].
         fields = joined.reshape(last - first, -1)
         for place in range(fields.shape[1]):
             word, shift = divmod(place * layout.width, 64)

@@ -203,6 +203,7 @@ def draw_poisson_batches(
         part.start + np.flatnonzero(rng.random(part.stop - part.start) < expected / count)
         for part in iterate_row_slices(steps * count)
     )
+    # The m sampled examples and their steps are both [m], sorted by step and then by example.
     step, sampled = np.divmod(np.concatenate([*draws]), count)
     sizes = np.bincount(step, minlength=steps)
     # Batches of nearly all rounds have this width, so that a step is traced once.

@@ -254,6 +254,7 @@ def describe_possible_missing_codes(frame: Frame, columns: Collection[str]) -> l
     suspects = []
     numeric_columns = filter_column_names_by_dtype(frame, columns, "if")
     for names, block in iterate_numeric_blocks(frame, numeric_columns):
+        # `block` is [columns, n], with NaN for empty cells.
         extremes = np.column_stack([np.fmin.reduce(block, axis=1), np.fmax.reduce(block, axis=1)])
         for place, end in np.argwhere(np.isin(extremes, COMMON_CODES)).tolist():
             extreme = extremes[place, end]

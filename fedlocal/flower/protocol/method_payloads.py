@@ -132,6 +132,7 @@ def _encode_tensor(position: int, tensor: Tensor) -> tuple[str, Tensor]:
     """Return the safetensors key and a CPU copy of the tensor at this position in a message."""
     copy = copy_tensor(tensor, torch.device("cpu"))
     if copy.is_complex():
+        # It is stored as pairs of reals, because safetensors has no complex128.
         return f"{position}j", torch.view_as_real(copy)
     return str(position), copy
 

@@ -74,7 +74,11 @@ _NOT_A_MEAN_REASON = (
 def check_gradient_matches_backward(
     objective: Objective, x: Tensor, local_parts: LocalParts, example_indices: Tensor
 ) -> None:
-    """Raise ValueError if fedlocal's gradient differs from a plain `backward()` on a model copy."""
+    """Raise ValueError if fedlocal's gradient differs from a plain `backward()` on a model copy.
+
+    The gradients are compared at the initial shared parameters `x` [P], on the examples with the
+    indices `example_indices` [B].
+    """
     objective = replace(objective, precision="full", l2=0.0)
     key = torch.tensor(TRIAL_SEED, device=x.device) if objective.random.in_train else ()
     batch = Batch(example_indices, key=key)
@@ -132,8 +136,8 @@ def _find_gradient_machine_epsilon(
 ) -> float:
     """Return the machine epsilon of the coarsest dtype used in computing the gradient on `batch`.
 
-    It is 0 instead if the model bypasses `x` and `parts` and reads one of its original parameters,
-    because a 16-bit tolerance could hide that error.
+    It is 0 instead if the model bypasses the shared parameters `x` [P] and `parts` and reads one of
+    its original parameters, because a 16-bit tolerance could hide that error.
     """
     replaced = {find_storage(one) for one in objective.model.parameters() if one.requires_grad}
     # The model's own parameters may be views of x.
@@ -146,7 +150,10 @@ def _find_gradient_machine_epsilon(
 
 
 def _copy_model_with_values(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
-    """Return a copy of the objective's model, loaded with values from flat vectors."""
+    """Return a copy of the objective's model, loaded with values from flat vectors.
+
+    `x` holds the shared parameters, [P], and `parts` the personal parameters and the buffers.
+    """
     model = copy_model_sharing_frozen(objective.model)
     layout = objective.layout
     load_flat_vector(model, x, layout.shared)
@@ -201,7 +208,8 @@ def explain_inexact_accumulation(
 ) -> str:
     """Return why gradient accumulation would differ from the whole batch's gradient, or "".
 
-    Typical reasons are BatchNorm, or a loss that is not a mean over targets.
+    Typical reasons are BatchNorm, or a loss that is not a mean over targets. `x` [P] holds the
+    initial shared parameters, and `example_indices` [B] selects the examples of the comparison.
     """
     if is_present(local_parts.buffers):
         return (
@@ -232,7 +240,11 @@ def explain_inexact_accumulation(
 def _is_accumulation_exact(
     objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor
 ) -> bool:
-    """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
+    """Return whether two micro-batches give the whole batch's gradient, up to rounding.
+
+    The comparison uses a randomly perturbed copy of the shared parameters `x` [P], and the examples
+    with the indices `rows` [B].
+    """
     exact = replace(objective, precision="full", l2=0.0)
     if objective.random.in_train:
         model = copy_model_sharing_parameters(objective.evaluated)

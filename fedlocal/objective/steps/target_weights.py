@@ -75,6 +75,7 @@ def compute_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tens
     if isinstance(loss, Classes) and (weights := loss.weight_of(targets)) is not None:
         return weights * (targets.long() != TORCH_IGNORE_INDEX)
     ignored = get_ignore_index(loss)
+    # The class weights of a torch cross-entropy or NLL loss are [C].
     class_weights = None
     if isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss):
         class_weights = loss.weight

@@ -336,7 +336,7 @@ class MinMax(UpdateAttack):
         if not bool(p.any()):
             return mean.unsqueeze(0), state
         p = p / l2_norm(p)
-        # Each honest update bounds gamma by the larger root of a quadratic.
+        # Each of the honest updates [n, P] bounds gamma by the larger root of a quadratic.
         squared_diameter = compute_squared_distances(honest).max().to(honest)
         offsets = mean - honest
         projections = offsets @ p

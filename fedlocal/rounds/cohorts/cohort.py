@@ -148,6 +148,7 @@ def build_cohort_work(
     reads_all = sim.strategy.reads_all_data
     full_keys = NO_KEYS
     if reads_all:
+        # The seeds are [S, 1] for the S clients, or empty if the model needs no seed.
         full_keys = _derive_client_step_seeds(sim, plan, Purpose.FULL_GRADIENT, steps=1)
     draw_noise = partial(draw_uplink_randomness, sim, plan.round_index)
     return CohortWork(

@@ -113,6 +113,7 @@ def _try_channels_last(
 
     `compute_reference` computes a batch's outputs in the default format. The result is None if all
     inputs fit in one batch, or if the model fails or gives different outputs in this format.
+    Otherwise it is [n, ...]. `x` holds the shared parameters, [P].
     """
     # Cores that share a batch wait for one another at every operation, and for long where other
     # programs run. So each core takes separate batches, unless the model has code of the user,
@@ -154,7 +155,7 @@ def _try_compute_in_batches(
     """Compute a model's outputs in batches; None if one batch is enough, or batching changes them.
 
     `compute_batches` returns the outputs of a list of batches. `compute_reference` returns the
-    output of one batch, against which the first examples are checked.
+    output of one batch, against which the first examples of `inputs` [n, ...] are checked.
     """
     if len(inputs) <= batch_size:
         return None
@@ -293,6 +294,7 @@ def choose_scoring_chunk_size(
 
     The caller must have checked that the loss and the metrics can be accumulated over batches. The
     model has the shared parameters x [P], and the personal parameters and buffers `parts`.
+    `inputs` holds the inputs of the whole set, [n, ...].
 
     Returns:
         The number of examples; None if the evaluation set is small enough to be scored at once, or

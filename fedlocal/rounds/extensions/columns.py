@@ -179,6 +179,7 @@ def _summarize_honest_gradients(sim: Simulation, state: RunState) -> dict[str, f
         current=np.zeros_like(clients, dtype=bool),
     )
     parts = take(parts, torch.from_numpy(clients))
+    # The gradients are [K, P], with one row per client.
     gradients = compute_cohort_gradients(sim, plan, x.expand(len(clients), -1), parts)
     # Free them before the gradients are squared.
     del x, parts
@@ -193,6 +194,7 @@ def _summarize_honest_updates(
     sim: Simulation, received: ReceivedUpdates
 ) -> dict[str, float | None]:
     """Return the non-Byzantine updates' mean norm, and their mean cosine with their mean."""
+    # The decompressed updates are [S, P], with one row per sender.
     updates = sim.strategy.uplink.decode_rows(
         received.uploads.message, received.noise, len(sim.start)
     )

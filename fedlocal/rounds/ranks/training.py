@@ -462,7 +462,7 @@ def _encode_before_training(
     stores_messages = not (is_uncompressed and is_too_large_to_stack(count, len(sim.start)))
     encode = map_rows(partial(encode_start_model, sim.strategy))
     starts = add_client_axis_to_broadcast(cohort.build_start_broadcast(lazy=True))
-    # Only the steps of the shared parameters count.
+    # Only the steps of the shared parameters count. `steps` and `lr_sums` are both [S].
     steps = work.steps - work.personal_steps
     lr_sums = work.rates[:, work.personal_steps :].cumsum(1)[np.arange(count), steps - 1]
     inputs = starts, (sim.start.new_tensor(steps), sim.start.new_tensor(lr_sums)), work.noise
