@@ -27,7 +27,7 @@ PASSES: dict[str, tuple[str, Case, dict[str, Any]]] = {
     "substitute_fast_functions": ("backends", SMALL, {}),
     "hoist_ops_before_concats": ("backends", SMALL._replace(clients=64), {"program": "compiled"}),
     "optimize_cpu_layouts": ("backends", GROUPED, {}),
-    "merge_client_poolings": ("graph_passes", GROUPED, {}),
+    "merge_client_poolings": ("layouts", GROUPED, {}),
     "_functionalize_in_place_ops": ("graph_passes", CASES["resnet18_bn"]._replace(rounds=6), {}),
     "use_matmul_convolutions": ("backends", CASES["resnet18_bn"]._replace(rounds=6), {}),
     "use_winograd_convolutions": ("backends", CASES["resnet18_gn"]._replace(rounds=6), {}),

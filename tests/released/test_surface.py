@@ -42,25 +42,25 @@ RENAMED_MEMBERS = (
 REMOVED |= dict.fromkeys(RENAMED_MEMBERS.split(), "`FutureWarning`")
 # Checkpoints hold the states and messages of all components.
 COMPONENT_PACKAGES = ("strategies.", "fedlocal.slots.")
-# The other tuples in checkpoints and the files of a run.
+# The other tuples in checkpoints and the files of a run, by their paths in the latest release.
 STORED = (
     "fedlocal.flower.server.round_requests.RemoteClients",
-    "fedlocal.flower.protocol.transport.Machine",
+    "fedlocal.flower.transport.Machine",
     "fedlocal.methods.packing.Packed",
     "fedlocal.methods.simulation.MethodState",
-    "fedlocal.objective.scoring.decision.AccuracyCounts",
+    "fedlocal.objective.accuracy.AccuracyCounts",
     "fedlocal.objective.gradients.LocalParts",
     "fedlocal.objective.layout.Layout",
-    "fedlocal.rounds.attacks.poisoning.MimicState",
-    "fedlocal.rounds.cohorts.client_table.Block",
+    "fedlocal.rounds.attacks.updates.MimicState",
+    "fedlocal.rounds.client_table.Block",
     "fedlocal.rounds.evaluations.scoring.ClientScore",
     "fedlocal.rounds.extensions.regions.Traffic",
-    "fedlocal.rounds.asynchronous.InFlight",
+    "fedlocal.rounds.in_flight.InFlight",
     "fedlocal.rounds.ledger.RegionRecord",
     "fedlocal.rounds.ledger.RoundRecord",
-    "fedlocal.rounds.privacy_accounting.PrivacyCost",
-    "fedlocal.rounds.privacy.randomness.Restart",
-    "fedlocal.rounds.privacy.example.SiteNoise",
+    "fedlocal.rounds.privacy.accounting.PrivacyCost",
+    "fedlocal.rounds.privacy.restarts.Restart",
+    "fedlocal.rounds.privacy.sites.SiteNoise",
     "fedlocal.rounds.progress.BestRound",
     "fedlocal.rounds.progress.Progress",
     "fedlocal.rounds.run_state.ClientState",
@@ -72,7 +72,7 @@ STORED = (
     "fedlocal.rounds.server.LateUpdates",
     "fedlocal.rounds.server.ReceivedUpdates",
     "fedlocal.runs.checkpoints.fingerprint.Identity",
-    "fedlocal.runs.results.tensor_files.Guarantee",
+    "fedlocal.runs.results.model_privacy.Guarantee",
     "fedlocal.runs.results.predictions_file.Predictions",
     "fedlocal.vectors.lora.Adapter",
 )

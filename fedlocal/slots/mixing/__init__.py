@@ -18,9 +18,13 @@ from fedlocal.slots.mixing.private import (
     TreeMean,
 )
 from fedlocal.slots.mixing.robust.base import Bucketing, NearestNeighbourMixing, RobustRule
-from fedlocal.slots.mixing.robust.clipping import CenteredClipping, FLTrust, NormBound
-from fedlocal.slots.mixing.robust.krum import Bulyan, Krum, MultiKrum
-from fedlocal.slots.mixing.robust.median import GeometricMedian, Median, TrimmedMean
+from fedlocal.slots.mixing.robust.bulyan import Bulyan
+from fedlocal.slots.mixing.robust.centered_clipping import CenteredClipping
+from fedlocal.slots.mixing.robust.fltrust import FLTrust
+from fedlocal.slots.mixing.robust.geometric_median import GeometricMedian
+from fedlocal.slots.mixing.robust.krum import Krum, MultiKrum
+from fedlocal.slots.mixing.robust.median import Median, TrimmedMean
+from fedlocal.slots.mixing.robust.norm_bound import NormBound
 from fedlocal.slots.mixing.topology import ErdosRenyi, Given, Graph, RandomPairs
 
 __all__ = [

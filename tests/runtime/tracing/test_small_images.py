@@ -147,4 +147,4 @@ def test_a_run_with_products_equals_the_plain_runtime(monkeypatch):
         return nn.Sequential(*first, nn.Conv2d(4, 3, 2), nn.Flatten())
 
     assert_run_equals_loop(model)
-    assert [graph.code.count("small_images") for graph in graphs] == [4]
+    assert [graph.code.count("_by_matmul(") for graph in graphs] == [4]

@@ -37,9 +37,8 @@ ROLES = {
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
-    blocks = {"vision.femnist": "_IMAGES_PER_BLOCK", "text.shakespeare": "_WINDOWS_PER_BLOCK"}
-    for name, constant in blocks.items():
-        monkeypatch.setattr(import_module(f"fedlocal.data.loaders.{name}"), constant, 7)
+    for constant in ("_IMAGES_PER_BLOCK", "_WINDOWS_PER_BLOCK"):
+        monkeypatch.setattr(import_module("fedlocal.data.loaders.hub.flwrlabs"), constant, 7)
 
 
 @pytest.fixture
