@@ -213,7 +213,8 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
     client_test = build_client_test_sets(cfg, dataset, partition)
     if cfg.rounds == 0 and cfg.evaluate.clients and client_test is None:
         check_scored_examples(cfg)
-    test_part, names = data.choose_test_fold_or_client(cfg), dataset.client_names
+    test_part = data.choose_test_fold_or_client(cfg)
+    names = dataset.client_names
     if isinstance(test_part, Site) and names is not None and str(test_part.client) not in names:
         test_part = Site(names[int(test_part.client)])
     if dataset.here is None and getattr(dataset.client_ids, "nbytes", 0) >= GC_THRESHOLD_BYTES:

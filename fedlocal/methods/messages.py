@@ -32,7 +32,7 @@ from fedlocal.utils.checks import MethodError
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.trees import ParamSpec, Tree
 
-# How error messages name the settings that need updates.
+# The names, for error messages, of the settings that need updates.
 _SETTINGS = "uplink= and attacks on updates"
 
 

@@ -55,7 +55,7 @@ CATEGORY_LEVELS = {
 }
 _ZERO_IS_MISSING_COLUMNS = ("trestbps", "chol")
 _REQUIRED_COLUMNS = ("age", "sex", "cp")
-# What `flamby_heart` takes from training examples; see `Dataset.learnt`.
+# The statistics that `flamby_heart` takes from training examples; see `Dataset.learnt`.
 FITTED_STATISTICS = "each hospital's means and deviations"
 _FLAMBY_NUMERIC_COLUMNS = ("age", "sex", "trestbps", "chol", "fbs", "thalach", "exang", "oldpeak")
 _FLAMBY_ONE_HOT_COLUMNS = ("cp", "restecg")

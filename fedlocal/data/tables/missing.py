@@ -59,7 +59,7 @@ _FEW_VALUES = 10
 
 @dataclass(frozen=True)
 class Notation:
-    """How a table writes its values: missing-value codes, units and unit conversions.
+    """The notation of a table's values: missing-value codes, units and unit conversions.
 
     Attributes:
         missing: Codes, as `COLUMN:VALUE`.
