@@ -34,7 +34,8 @@ class StackedLauncher(LocalLauncher):
     def _run_jobs(self, jobs: Sequence[Job], signals: list[int] | None = None) -> list[JobReturn]:
         from fedlocal.cli.sweeps.stacked import train_jobs_in_lockstep
         from fedlocal.utils.machine.device import use_cudnn_determinism
-        from fedlocal.utils.machine.launchers import defer_signals, set_variables
+        from fedlocal.utils.machine.interrupt import defer_signals
+        from fedlocal.utils.machine.launchers import set_variables
 
         if signals is None:
             # Many of rich's progress bars would overwrite each other.

@@ -24,10 +24,10 @@ from fedlocal.objective.checks.dry_run import (
 )
 from fedlocal.objective.checks.gradient_check import explain_inexact_accumulation
 from fedlocal.objective.checks.trimming_check import is_sensitive_to_padding
-from fedlocal.objective.layout import BATCH_NORMS
 from fedlocal.objective.loss_context import get_loss_name, takes_context
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.model import check_model, copy_model_to_device, parse_dtype
+from fedlocal.objective.network.parameter_names import BATCH_NORMS
 from fedlocal.objective.scoring.decision import Scoring
 from fedlocal.objective.steps.micro_batches import needs_micro_batches
 from fedlocal.objective.steps.target_weights import is_standard_cross_entropy

@@ -16,12 +16,13 @@ from fedlocal.data.loaders.hub.loader import huggingface
 from fedlocal.data.loaders.leaf import leaf
 from fedlocal.data.loaders.libsvm import libsvm
 from fedlocal.data.loaders.nodes.on_nodes import on_nodes
-from fedlocal.data.loaders.npz import extract_features, npz
+from fedlocal.data.loaders.npz import npz
 from fedlocal.data.loaders.offline import digits, quadratic, synthetic
 from fedlocal.data.loaders.text.characters import text, tiny_shakespeare
 from fedlocal.data.loaders.text.instructions import instructions
 from fedlocal.data.loaders.text.text_csv import text_csv
 from fedlocal.data.loaders.text.tokens import tokens
+from fedlocal.data.loaders.vision.features import extract_features
 from fedlocal.data.loaders.vision.imagefolder import imagefolder
 from fedlocal.data.loaders.vision.imagenet import imagenet, tiny_imagenet
 from fedlocal.data.loaders.vision.torchvision_sets import (

@@ -33,12 +33,9 @@ from fedlocal.runs.ranks import (
     receive_run_start,
 )
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.result_files import (
-    read_divergence_reason,
-    refuse_other_files,
-    update_scoring_record,
-)
+from fedlocal.runs.results.result_files import read_divergence_reason, refuse_other_files
 from fedlocal.runs.results.run_result import attach_scoring_record
+from fedlocal.runs.results.scoring_record import update_scoring_record
 from fedlocal.runs.trainers import MethodTrainer, SlotTrainer
 from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.runtime.thread_count import auto_set_thread_count
@@ -71,7 +68,7 @@ from fedlocal.utils.files.run_layout import (
 from fedlocal.utils.files.writing import delete_folder, remove_interrupted_writes
 from fedlocal.utils.flat_config import is_non_cpu_device_setting
 from fedlocal.utils.machine.device import use_cudnn_determinism
-from fedlocal.utils.machine.launchers import WARNING_SECONDS, Interrupted, defer_signals
+from fedlocal.utils.machine.interrupt import WARNING_SECONDS, Interrupted, defer_signals
 from fedlocal.utils.machine.systems import quote_argument
 from fedlocal.utils.run_warnings import silence_warnings
 

@@ -12,15 +12,15 @@ from fedlocal.data.arrays import match_device_and_float_dtype, suggest_streaming
 from fedlocal.data.clients.clients import Clients
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.pixels import Scale
-from fedlocal.objective.checks.batch_checks import (
-    check_all_targets,
-    choose_cross_entropy,
-    choose_default_loss,
-)
 from fedlocal.objective.checks.dry_run import (
     DryRun,
     retry_with_smaller_batches,
     run_check_or_skip_on_oom,
+)
+from fedlocal.objective.checks.loss_choice import (
+    check_all_targets,
+    choose_cross_entropy,
+    choose_default_loss,
 )
 from fedlocal.objective.checks.set_sample import (
     DryRunBatchSizes,

@@ -30,7 +30,7 @@ from fedlocal.objective.scoring.evidence import (
     is_in_unit_range,
     sums_to_one,
 )
-from fedlocal.runs.results.result_files import read_scoring_record
+from fedlocal.runs.results.scoring_record import read_scoring_record
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.files.checksums import verify_checksum
 from fedlocal.utils.files.run_layout import IMAGE_FORMAT, MODEL, PREPARATION, SCORING

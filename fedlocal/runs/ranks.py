@@ -18,13 +18,12 @@ from fedlocal.rounds.cohorts.population import InProcessPopulation
 from fedlocal.rounds.evaluations.evaluated_model import can_client_models_differ
 from fedlocal.rounds.interfaces import Runner
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.metrics import (
-    Row,
+from fedlocal.rounds.messages.exchanged_bytes import (
     add_exchanged_bytes,
-    evaluate_run_state,
     get_exchanged_bytes,
     has_exchanged_bytes,
 )
+from fedlocal.rounds.metrics import Row, evaluate_run_state
 from fedlocal.rounds.progress import Progress, map_client_tables
 from fedlocal.rounds.ranks.exchange import (
     Exchange,

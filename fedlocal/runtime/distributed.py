@@ -28,7 +28,8 @@ from fedlocal.rounds.cohorts.memory_needs import list_client_state_readers
 from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.interfaces import CohortWork, GroupRunner, Runner, RunSize
 from fedlocal.rounds.ranks.group import Ranks, all_gather_values
-from fedlocal.rounds.ranks.transfers import CREATED_GROUPS, use_reachable_interface
+from fedlocal.rounds.ranks.interface import use_reachable_interface
+from fedlocal.rounds.ranks.transfers import CREATED_GROUPS
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime.vmapped import Vmapped

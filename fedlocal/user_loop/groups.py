@@ -11,7 +11,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from fedlocal.rounds.ranks.group import Ranks
-from fedlocal.rounds.ranks.transfers import reraise_as_rank_error, use_reachable_interface
+from fedlocal.rounds.ranks.interface import use_reachable_interface
+from fedlocal.rounds.ranks.transfers import reraise_as_rank_error
 from fedlocal.user_loop.model import (
     UserModel,
     compute_ordered_checksum,

@@ -12,7 +12,7 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import fedlocal
-from fedlocal.objective.checks.batch_checks import compute_squared_error
+from fedlocal.objective.checks.loss_choice import compute_squared_error
 from fedlocal.slots.inner import Momentum
 from strategies import fedavg
 from tests.support.data.streamed_sets import Noisy

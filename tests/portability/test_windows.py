@@ -56,7 +56,7 @@ GUARDED = {
     "fedlocal/rounds/ranks/population.py": "hasattr",
     "fedlocal/tracking/mlflow.py": "hasattr",
     "fedlocal/utils/files/folder_lock.py": "Windows locks with msvcrt",
-    "fedlocal/utils/machine/launchers.py": "only after SIGUSR1 or SIGUSR2, which Windows lacks",
+    "fedlocal/utils/machine/interrupt.py": "only after SIGUSR1 or SIGUSR2, which Windows lacks",
     "fedlocal/utils/machine/memory.py": "ImportError, and the test for glibc",
     "fedlocal/utils/run_warnings.py": "registers its fork hooks only outside Windows",
 }

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from fedlocal.jobs.provenance import load_origin
-from fedlocal.objective.checks.batch_checks import compute_squared_error
+from fedlocal.objective.checks.loss_choice import compute_squared_error
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_all_runs
 from fedlocal.runs.checkpoints.fingerprint import Identity

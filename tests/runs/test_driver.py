@@ -16,7 +16,7 @@ from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.driver import drive_run
 from fedlocal.runs.loop import RoundLoopSettings, Trainer, TrainerRoundOutput
-from fedlocal.utils.machine.launchers import Interrupted
+from fedlocal.utils.machine.interrupt import Interrupted
 
 pytestmark = pytest.mark.extended
 

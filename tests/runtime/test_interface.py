@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from fedlocal.rounds.ranks import transfers
-from fedlocal.rounds.ranks.transfers import INTERFACE_VARIABLE, use_reachable_interface
+from fedlocal.rounds.ranks import interface
+from fedlocal.rounds.ranks.interface import INTERFACE_VARIABLE, use_reachable_interface
 
 ADDRESSES = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "eth0": "192.0.2.1", "ib0": "198.51.100.1"}
 
@@ -26,10 +26,10 @@ def host(monkeypatch):
         name: [SimpleNamespace(family=socket.AF_INET, address=address)]
         for name, address in ADDRESSES.items()
     }
-    monkeypatch.setattr(transfers.psutil, "net_if_addrs", lambda: interfaces)
-    monkeypatch.setattr(transfers.psutil, "net_if_stats", dict)
+    monkeypatch.setattr(interface.psutil, "net_if_addrs", lambda: interfaces)
+    monkeypatch.setattr(interface.psutil, "net_if_stats", dict)
     monkeypatch.setattr(socket, "gethostbyname", resolve)
-    monkeypatch.setattr(transfers, "_list_addresses_toward_peers", lambda: iter(host.routes))
+    monkeypatch.setattr(interface, "_list_addresses_toward_peers", lambda: iter(host.routes))
     monkeypatch.setenv("MASTER_ADDR", "master.invalid")
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "1")
     monkeypatch.delenv(INTERFACE_VARIABLE, raising=False)

@@ -44,7 +44,7 @@ def test_errors_are_those_of_the_predictions(cli, tables, strategy):
 def test_runs_without_the_columns_resume_and_are_reported(cli, summary, here, tables, monkeypatch):
     summary(*RUN, "rounds=2", name="new")
     with monkeypatch.context() as patch:
-        patch.setattr(run, "_add_errors_in_file_units", lambda metrics, _: metrics)
+        patch.setattr(run, "add_errors_in_file_units", lambda metrics, _: metrics)
         summary(*RUN, "rounds=1", "checkpoint.keep=true", name="old")
     [new] = read_runs([here / "new"])
     expected = pd.DataFrame(new.history).filter(like="file_units")

@@ -27,7 +27,7 @@ from fedlocal.utils.machine.device import (
     GpuShare,
     measure_free_gpu_fractions,
 )
-from fedlocal.utils.machine.launchers import INTERRUPT_SIGNALS, Interrupted, defer_signals
+from fedlocal.utils.machine.interrupt import INTERRUPT_SIGNALS, Interrupted, defer_signals
 
 # A job takes the list of deferred signals, which may grow while the job runs.
 type Job[T] = Callable[[list[int]], T]

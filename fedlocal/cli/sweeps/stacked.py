@@ -14,7 +14,7 @@ from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime, run_in_lock
 from fedlocal.runtime.stacked.batcher import SweepBatcher
 from fedlocal.settings.known_keys import Role, list_keys
 from fedlocal.tracking.wandb_sharing import activate_current_run
-from fedlocal.utils.machine.launchers import Interrupted
+from fedlocal.utils.machine.interrupt import Interrupted
 
 
 def enable_cross_job_batching(job: Job, config: Mapping[str, Any], folder_name: str) -> Job:

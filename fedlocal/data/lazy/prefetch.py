@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
 from fedlocal.utils.checks import check_integer
-from fedlocal.utils.machine.launchers import SCHEDULER_SIGNALS
+from fedlocal.utils.machine.interrupt import SCHEDULER_SIGNALS
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.files import SPLIT_BY_NAME, SPLIT_NAMES
 from fedlocal.data.loaders.names import check_distinct_names
+from fedlocal.data.split_names import SPLIT_BY_NAME, SPLIT_NAMES
 from fedlocal.data.tables.columns import (
     Frame,
     column_to_strings,

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal.data.files import SPLIT_BY_NAME, parse_split_name
+from fedlocal.data.split_names import SPLIT_BY_NAME, parse_split_name
 from fedlocal.data.tables.columns import (
     BadCell,
     Frame,

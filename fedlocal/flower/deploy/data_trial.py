@@ -5,6 +5,7 @@ from traceback import print_exception
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.inputs import CollatedInputs
+from fedlocal.data.loaders.nodes.input_summary import format_input_statistics
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.loaders.nodes.node_dataset import (
     has_float_x_and_scalar_y,
@@ -12,7 +13,6 @@ from fedlocal.data.loaders.nodes.node_dataset import (
 )
 from fedlocal.data.loaders.nodes.site_function import (
     TABLE_REQUIRED_MESSAGE,
-    format_input_statistics,
     load_from_function,
     parse_function_path,
 )

@@ -10,8 +10,9 @@ from typing import NamedTuple
 from omegaconf import DictConfig, open_dict
 
 from fedlocal.builders.data import build_dataset_conversion_flags
+from fedlocal.builders.definition import build_scoring
 from fedlocal.builders.job import Job
-from fedlocal.builders.run import build, build_scoring
+from fedlocal.builders.run import build
 from fedlocal.data.clients.clients import Clients
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.data.dataset import Dataset

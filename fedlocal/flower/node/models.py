@@ -19,8 +19,8 @@ from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.runs.results.model_files import SiteModelInfo, read_site_model_info, write_site_model
 from fedlocal.runs.results.pretrained import compute_merged_lora_deltas
-from fedlocal.runs.results.result_files import ScoringRecord
 from fedlocal.runs.results.run_result import copy_initial_model
+from fedlocal.runs.results.scoring_record import ScoringRecord
 from fedlocal.runs.results.tensor_files import UNPROTECTED, get_dp_guarantee
 from fedlocal.runs.results.trained_models import compute_personalized_models, load_model_params
 from fedlocal.settings.compose import build_run_metadata, compose

@@ -50,8 +50,8 @@ from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.interfaces import SitePopulation, argsort_by_most_steps
 from fedlocal.rounds.ledger import Ledger
+from fedlocal.rounds.messages.exchanged_bytes import build_exchanged_bytes_summary
 from fedlocal.rounds.messages.formats import draw_compression_randomness
-from fedlocal.rounds.metrics import build_exchanged_bytes_summary
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, select_global_models
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256

@@ -13,12 +13,12 @@ from torch import Tensor, nn
 from torch.nn.utils.parametrize import is_parametrized
 
 from fedlocal.objective.checks.dry_run import DryRun, raise_if_out_of_memory
-from fedlocal.objective.layout import LAYER_KEYWORDS, match_pattern
 from fedlocal.objective.network.model import (
     copy_model_sharing_frozen,
     map_canonical_names,
     select_parameter_names,
 )
+from fedlocal.objective.network.parameter_names import LAYER_KEYWORDS, match_pattern
 from fedlocal.objective.objective import ModelOptions
 from fedlocal.utils.run_warnings import get_logger
 

@@ -19,7 +19,6 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.arrays import format_dtype
-from fedlocal.objective.layout import match_parameter_names
 from fedlocal.objective.network.frozen import (
     count_frozen_bytes,
     find_shareable_frozen_parameters,
@@ -29,6 +28,7 @@ from fedlocal.objective.network.frozen import (
     make_weight_sharing_memo,
     split_into_blocks,
 )
+from fedlocal.objective.network.parameter_names import match_parameter_names
 from fedlocal.objective.network.upcasting import UpcastingForward, list_upcast_parameters
 from fedlocal.objective.network.writes import snapshot_python_attributes
 from fedlocal.objective.precision import DTYPES

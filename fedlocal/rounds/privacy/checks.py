@@ -17,8 +17,8 @@ from fedlocal.objective.checks.dry_run import (
 )
 from fedlocal.objective.checks.rowwise_check import is_mean_over_examples
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
-from fedlocal.objective.layout import BATCH_NORMS
 from fedlocal.objective.loss_context import get_loss_name
+from fedlocal.objective.network.parameter_names import BATCH_NORMS
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.extensions.availability import Availability, get_availability
 from fedlocal.rounds.extensions.deadline import get_deadline

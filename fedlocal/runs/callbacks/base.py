@@ -16,7 +16,7 @@ from fedlocal.rounds.progress import Progress, expand_deduplicated_tensors, is_f
 from fedlocal.runs.loop import Trainer
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import fetch_remote_client_params
-from fedlocal.utils.machine.launchers import Interrupted
+from fedlocal.utils.machine.interrupt import Interrupted
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)

@@ -28,13 +28,13 @@ from fedlocal.rounds.evaluations.evaluated_model import (
 from fedlocal.rounds.goal import summarize_budget
 from fedlocal.rounds.interfaces import SitePopulation
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.rounds.metrics import has_exchanged_bytes, summarize_exchanged_bytes
+from fedlocal.rounds.messages.exchanged_bytes import has_exchanged_bytes, summarize_exchanged_bytes
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.pretrained import compute_merged_lora_deltas
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.result_files import ScoringRecord
+from fedlocal.runs.results.scoring_record import ScoringRecord
 from fedlocal.runs.results.tensor_files import EPSILON_OF_RUN
 from fedlocal.runs.results.timing import summarize_workload
 from fedlocal.runs.results.trained_models import DeferredModelCopy, Separate, drop_unneeded_datasets

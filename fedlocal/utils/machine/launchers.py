@@ -1,4 +1,4 @@
-"""Find the rank that a launcher gives a process, and defer the signals that stop it.
+"""Find the rank of a process that torchrun, Slurm's srun or submitit has started.
 
 torchrun's processes always belong to one run. The tasks of srun and submitit may as well be
 independent runs, so they get torchrun's environment variables only with `runtime=distributed`.
@@ -6,13 +6,8 @@ independent runs, so they get torchrun's environment variables only with `runtim
 
 import os
 import re
-import signal
-import sys
-import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from pathlib import Path
-from types import FrameType
 from typing import NamedTuple
 from zlib import crc32
 
@@ -27,15 +22,6 @@ LOOPBACK = "127.0.0.1"
 PORTS = range(20000, 32000)
 # Slurm numbers the batch script and the shell of salloc as steps from here on.
 SPECIAL_STEPS = 0xFFFFFFF0
-
-INTERRUPT_SIGNALS = (signal.SIGINT, signal.SIGTERM)
-# A program that started the job may listen to these, as submitit does: some time before the end it
-# puts the job into Slurm's queue again. Windows has neither.
-SCHEDULER_SIGNALS = [
-    getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2") if hasattr(signal, name)
-]
-# Seconds from such a signal to the end of the job, unless they are stated; as for submitit_local.
-WARNING_SECONDS = 30.0
 
 
 class SlurmTaskInfo(NamedTuple):
@@ -132,78 +118,3 @@ def set_variables(values: Mapping[str, str]) -> Iterator[None]:
         for name in values:
             os.environ.pop(name, None)
         os.environ.update(before)
-
-
-class Interrupted(KeyboardInterrupt):
-    """Raised when a signal stops a run between two rounds.
-
-    Attributes:
-        folder: Folder of the run; None if it has none.
-        code: Exit code of the process, 128 plus the signal's number.
-    """
-
-    def __init__(self, message: str, folder: Path | None, number: int) -> None:
-        super().__init__(message)
-        self.folder = folder
-        self.code = 128 + number
-
-
-@contextmanager
-def defer_signals(
-    signals: Sequence[signal.Signals] = INTERRUPT_SIGNALS, warning_seconds: float = WARNING_SECONDS
-) -> Iterator[list[int]]:
-    """Record `signals` in the yielded list, so that the caller can finish its round first.
-
-    A second one of `signals` raises KeyboardInterrupt immediately. SIGUSR1 and SIGUSR2, which job
-    schedulers send `warning_seconds` before they end a job, are also deferred if they have a
-    handler. They reach it when the context ends, or after half of that time; the round is then
-    abandoned with KeyboardInterrupt.
-
-    Threads other than the main one receive no signals, so nothing is deferred there.
-    """
-    received: list[int] = []
-    timers = dict[int, threading.Timer]()
-    expired = set[int]()
-
-    def record_signal(number: int, frame: FrameType | None) -> None:
-        if number in expired:
-            del timers[number]
-            expired.remove(number)
-            scheduler_handlers[number](number, frame)
-            raise KeyboardInterrupt
-        received.append(number)
-        if sum(each in signals for each in received) > 1:
-            raise KeyboardInterrupt
-        if number in scheduler_handlers and number not in timers:
-            timers[number] = threading.Timer(warning_seconds / 2, repeat_signal, [number])
-            timers[number].start()
-        print(
-            "fedlocal: stopping after this round; interrupt again to stop immediately",
-            file=sys.stderr,
-        )
-
-    def repeat_signal(number: int) -> None:
-        expired.add(number)
-        signal.pthread_kill(main_thread, number)
-
-    if threading.current_thread() is not threading.main_thread():
-        yield received
-        return
-    main_thread = threading.get_ident()
-    scheduler_handlers = {
-        int(number): handler
-        for number in SCHEDULER_SIGNALS
-        if callable(handler := signal.getsignal(number))
-    }
-    previous_handlers = {
-        number: signal.signal(number, record_signal) for number in (*signals, *scheduler_handlers)
-    }
-    try:
-        yield received
-    finally:
-        for timer in [*timers.values()]:
-            timer.cancel()
-        for number, handler in previous_handlers.items():
-            signal.signal(number, handler)
-        for number in timers.keys() - expired:
-            signal.raise_signal(number)

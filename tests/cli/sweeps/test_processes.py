@@ -10,7 +10,7 @@ import torch
 
 from fedlocal.cli.sweeps.processes import run_in_processes
 from fedlocal.runtime import thread_count
-from fedlocal.utils.machine.launchers import Interrupted
+from fedlocal.utils.machine.interrupt import Interrupted
 from hydra_plugins.fedlocal_sweeps import LocalLauncher
 from tests.support import forks
 from tests.support.run_folders import left

@@ -6,7 +6,7 @@ import pytest
 import torch
 from PIL import Image
 
-from fedlocal.data.loaders.nodes import site_function
+from fedlocal.data.loaders.nodes import input_summary
 from fedlocal.flower.deploy import checks
 from tests.support.flower.site_files import write_function
 from tests.support.paths import ROOT
@@ -26,13 +26,13 @@ def test_the_manual_shows_the_line_of_a_frame(tmp_path):
 @pytest.mark.extended
 @pytest.mark.parametrize(("seconds", "size"), [(0, 256), (2, 3)])
 def test_a_stream_is_sampled_for_a_limited_time(tmp_path, monkeypatch, seconds, size):
-    monkeypatch.setattr(site_function, "monotonic", count(0, seconds).__next__)
+    monkeypatch.setattr(input_summary, "monotonic", count(0, seconds).__next__)
     assert describe(tmp_path, STREAM).endswith(f"0 to 255 with mean 127.5 (sample of {size})")
 
 
 def test_a_large_tensor_is_sampled():
     x = torch.tensor([1.0, 3.0]).expand(10**11, 2)
-    assert "from 1 to 3 with mean 2 (sample of" in site_function.format_input_statistics(x)
+    assert "from 1 to 3 with mean 2 (sample of" in input_summary.format_input_statistics(x)
 
 
 def test_each_tensor_of_a_structured_batch_is_shown(tmp_path):

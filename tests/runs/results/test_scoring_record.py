@@ -3,7 +3,7 @@
 import pytest
 
 from fedlocal import Scoring
-from fedlocal.runs.results.result_files import ScoringRecord, read_scoring_record
+from fedlocal.runs.results.scoring_record import ScoringRecord, read_scoring_record
 from fedlocal.utils.files.reading import FileRefused
 
 RECORD = ScoringRecord(Scoring("multiclass", "logits", 255), 3)

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from fedlocal.utils.machine.launchers import defer_signals
+from fedlocal.utils.machine.interrupt import defer_signals
 
 pytestmark = pytest.mark.extended
 

@@ -13,7 +13,6 @@ from torch import Tensor
 
 from fedlocal.data.arrays import as_targets
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.files import SPLIT_NAMES
 from fedlocal.data.hf_columns import (
     ColumnSelection,
     choose_identifier_columns,
@@ -42,6 +41,7 @@ from fedlocal.data.loaders.text.vocabulary import (
 )
 from fedlocal.data.loaders.vision.scaling import Normalize, normalize_images
 from fedlocal.data.metadata import Vocabulary, is_vocabulary_file
+from fedlocal.data.split_names import SPLIT_NAMES
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.checks import did_you_mean

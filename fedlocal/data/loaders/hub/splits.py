@@ -12,7 +12,7 @@ from glob import glob
 from pathlib import Path
 from typing import Any
 
-from fedlocal.data.files import SPLIT_NAMES, list_named_splits, parse_split_name
+from fedlocal.data.split_names import SPLIT_NAMES, list_named_splits, parse_split_name
 from fedlocal.utils.deviations import refuse_deviation
 from fedlocal.utils.files.reading import read_text, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
