@@ -209,7 +209,9 @@ def _describe_outcome(
     keys = [key for key in keys if len({one.group.settings[key] for one in entries}) > 1]
     leaders = [one for one in entries if one.can_win]
     stopped = list[str]()
-    if count := sum(has_stopped_at_target(run) for one in entries for run in one.missed_runs):
+    # A run without the metric, such as one with a model per client, can reach no target of it.
+    missed = [run for one in entries for run in one.missed_runs if list_logged_values(run, metric)]
+    if count := sum(map(has_stopped_at_target, missed)):
         stopped.append(
             f"{format_count(count, 'run')} stopped at another goal.target before reaching this one;"
             " run the sweep with this target."

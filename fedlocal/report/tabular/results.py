@@ -424,7 +424,7 @@ def describe_tuning(report: Report) -> list[str]:
         if criterion.target is None:
             return f"the best {metric}"
         level = names.format_metric_value(criterion.metric, criterion.target)
-        return f"the shortest time to a {metric} of {level}"
+        return f"the shortest time until the {metric} reaches {level}"
 
     keys = " and ".join(names.format_keys(report.tuned_keys).values())
     seeds = " on other seeds" * report.has_tuning_runs

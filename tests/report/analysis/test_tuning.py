@@ -99,6 +99,7 @@ def test_at_a_target_the_time_decides_and_misses_follow_by_their_best_score(tmp_
     stopped(tmp_path, 0.3, (0.1, 0.8))
     stopped(tmp_path, 0.4, (0.1, 0.2, 0.99))
     assert table(tmp_path)[1] == ["0.3", "0.8"]
+    assert "time until the validation accuracy reaches" in (tmp_path / "t.md").read_text()
 
 
 def test_runs_that_a_test_target_has_stopped_are_refused(tmp_path, capsys):
