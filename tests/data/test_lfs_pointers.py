@@ -4,7 +4,6 @@ from functools import partial
 
 import numpy as np
 import pytest
-import torch
 
 from fedlocal import data
 from fedlocal.builders.run import build
@@ -78,12 +77,12 @@ def test_initial_weights(name, tmp_path):
 @pytest.mark.extended
 def test_a_folder_of_transformers(tmp_path):
     transformers = pytest.importorskip("transformers")
-    from fedlocal.models.causal import _load_pretrained
+    from fedlocal.models import causal_lm
 
     transformers.GPT2Config(n_layer=1, n_embd=4, n_head=1).save_pretrained(tmp_path)
     write_pointer(tmp_path / "model.safetensors")
     with pytest.raises(ValueError, match=f"model.safetensors {ADVICE}"):
-        _load_pretrained(str(tmp_path), None, torch.float32)
+        causal_lm((4,), 20, 20, str(tmp_path))
 
 
 @pytest.mark.extended

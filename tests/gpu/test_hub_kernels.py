@@ -47,7 +47,7 @@ def downloaded(x):
 
 
 def test_a_model_that_fedlocal_loads(folder, downloads):
-    model = causal._load_pretrained(folder)
+    model = causal.causal_lm((4,), 20, 20, folder).model
     model.train().eval()
     assert not downloads and not model.use_kernels
 

@@ -133,12 +133,10 @@ def test_a_run_of_many_rounds_does_not_wait_for_its_first_evaluation(capsys):
     assert told(capsys, 10**7, 10**5, until=3100, **words) == expected
 
 
-@pytest.mark.parametrize(("every", "rounds"), [(1, 7), (3, 7), (3, 9), (10, 7)])
-def test_evaluations_are_counted_as_they_are_due(every, rounds):
-    schedule, run = Evaluate(every=every), SimpleNamespace(rounds=rounds)
-    for after, until in ((0, rounds), (2, rounds), (1, 4)):
-        due = sum(is_evaluation_due(schedule, done, rounds) for done in range(after + 1, until + 1))
-        assert DurationEstimator(schedule)._count_evaluations(run, after, until) == due
+@pytest.mark.parametrize(("every", "rounds"), [(1, 7), (3, 30), (3, 31), (10, 109)])
+def test_the_estimate_counts_every_evaluation_that_is_due(capsys, every, rounds):
+    due = sum(is_evaluation_due(Evaluate(every=every), r + 1, rounds) for r in range(rounds))
+    assert f"about {due} hours" in told(capsys, rounds, every, first=1, each=1, evaluation=3600)
 
 
 def test_a_short_run_says_nothing(capsys):
