@@ -49,8 +49,9 @@ def run_page(name, folder, tables, *more, heading=""):
     for mark, file in tables.items():
         block = f"<!-- {mark} -->\n{quote_notes((folder / file).read_text())}<!-- end -->"
         renewed = re.sub(f"<!-- {mark} -->.*?<!-- end -->", lambda _, b=block: b, page, flags=re.S)
-        # Another processor may decide on a test example otherwise.
-        shapes = [re.sub(r"†: .*|[\d*†\s:>-]", "", text) for text in (renewed, page)]
+        # Another processor may decide on a test example otherwise, and so choose another rate.
+        measured = r"†: .*|(?<=differ in learning rate), for example .*|[\d*†\s:>-]"
+        shapes = [re.sub(measured, "", text) for text in (renewed, page)]
         assert WRITE or shapes[0] == shapes[1]
         page = renewed
     if WRITE:

@@ -14,6 +14,7 @@ from torch.optim import SGD, AdamW
 import fedlocal
 from fedlocal import Checkpointing
 from fedlocal.slots import Companion
+from fedlocal.slots.period import FixedTime
 from strategies import apfl, diloco, ditto, fedavg, fedsam, local_sgd, mime
 from tests.support.choices import in_one_item, sample
 from tests.support.problems.ragged import ragged_clients, small_model
@@ -93,7 +94,12 @@ ALONE = [name for name in ANY_MODEL if strategy_of(name).companion is None]
 def test_a_companion_stands_beside_any_method(name, companion):
     strategy = strategy_of(name, "lr=0.05")
     result = simulate(strategy, companion=companion)
-    assert torch.equal(result.params, simulate(strategy).params)
+    alone = simulate(strategy)
+    if isinstance(strategy.period, FixedTime) and not isinstance(companion, Adapted):
+        # The clock charges each step for the companion's gradient, so fewer steps fit.
+        assert result.history[-1]["local_steps"] < alone.history[-1]["local_steps"]
+    else:
+        assert torch.equal(result.params, alone.params)
     expected = [one["loss"] for one in result.client_scores]
     assert losses([result.client_model(k) for k in range(5)]) == pytest.approx(expected, abs=1e-12)
 
