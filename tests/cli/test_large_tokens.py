@@ -156,7 +156,7 @@ def test_a_run_has_the_bits_of_windows_in_memory(cli, here, monkeypatch, never_l
         slow("dataset.validation_fraction=0.001", 1),
         slow("dataset.limit=1900000", 1),
         slow("dataset.train_limit=1000", 1),
-        slow("K=null dataset.path=. dataset.held_out=small.bin", 1),
+        slow("K=null dataset.path=. dataset.held_out=small.bin dataset.vocabulary=20", 1),
         slow("K=1 evaluate.clients=true evaluate.client_fraction=0.001", 1),
         slow("privacy=example privacy.seed=0 privacy.delta=1e-9 dataset.vocabulary=20", 1),
         slow("attack=label_flip", 1),

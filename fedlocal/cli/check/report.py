@@ -282,7 +282,7 @@ def describe_error(error: Exception) -> str:
     return f"{type(error).__name__} at {places[-1]}: {shorten_error(error)}"
 
 
-def _fix_privacy_noise(overrides: str) -> str:
+def fix_privacy_noise(overrides: str) -> str:
     """Return overrides with which two private runs have the same noise, and so can be compared."""
     is_private = re.search(r"\bprivacy=(?!none\b)", overrides)
     return f"{overrides} ++privacy.seed=0" if is_private else overrides
@@ -292,7 +292,7 @@ def _run_in_process(overrides: str) -> _FinalResults:
     """Run a job in this process, and return its final models and metrics."""
     # Steps are recorded, and captured where the device can, as in every long run.
     recorded = "" if "runtime=loop" in overrides else "runtime.program=recorded"
-    job = build(compose(f"{recorded} {_fix_privacy_noise(overrides)}").cfg)
+    job = build(compose(f"{recorded} {fix_privacy_noise(overrides)}").cfg)
     with use_cudnn_determinism(job.deterministic):
         if isinstance(sim := job.simulation, Simulation):
             result = build_run_result(sim, run_to_completion(sim, initial_progress(sim)))
@@ -303,7 +303,7 @@ def _run_in_process(overrides: str) -> _FinalResults:
 
 def _run_on_flower(overrides: str) -> _FinalResults:
     """Run a job on Flower's engine; raise RuntimeError if a node trains on another device."""
-    composed = compose(f"{_fix_privacy_noise(overrides)} runtime.inner.program=recorded")
+    composed = compose(f"{fix_privacy_noise(overrides)} runtime.inner.program=recorded")
     job = build(composed.cfg)
     folder = Path(mkdtemp(dir="."))
     assert job.engine is not None
