@@ -242,7 +242,7 @@ class StoredWeights:
     def extensions(self) -> Mapping[str, Any]:
         """The plain states of a strategy's extensions, by name."""
         _, fields = get_state(self.content)
-        kind, states = dict(zip(RunState._fields, fields, strict=False)).get("extensions", ("", ()))
+        kind, states = dict(zip(RunState._fields, fields, strict=False)).get("extensions", ("", {}))
         return states if kind == "dict" else {}
 
     @property

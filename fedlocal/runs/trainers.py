@@ -231,7 +231,7 @@ class MethodTrainer(Trainer):
             return progress
         # No round has stored the clients' scores.
         state, _ = evaluate_current_models(self.sim, self.server, progress.state)  # type: ignore[arg-type]
-        return progress._replace(state=state)
+        return progress._replace(state=state)  # type: ignore[arg-type]
 
     def _complete_row(
         self, row: Row, record: RoundRecord, state: MethodState, history: list[Row]

@@ -465,4 +465,5 @@ def _build_info(setup: BucketSetup, state: RunState, plan: RoundPlan, common: Co
     info = build_round_info(on_cpu, state, plan, plan.members)
     device = setup.start.device
     tensors = {name: one for name, one in info._asdict().items() if torch.is_tensor(one)}
-    return info._replace(**{name: copy_to_device(one, device) for name, one in tensors.items()})
+    copies: dict[str, Any] = {name: copy_to_device(one, device) for name, one in tensors.items()}
+    return info._replace(**copies)
