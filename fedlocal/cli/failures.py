@@ -102,7 +102,7 @@ def record_failed_job(
 def read_failed_jobs(sweep_folder: Path) -> list[tuple[int, str]]:
     """Return the exit code and the number of each job in a sweep's failed.txt."""
     file = sweep_folder / FAILED
-    lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
+    lines = file.read_text(encoding="utf-8").splitlines() if file.is_file() else []
     # For example "2 in job 1 (lr=-1): ...".
     return [(int(words[0]), words[3].rstrip(":")) for words in map(str.split, lines)]
 

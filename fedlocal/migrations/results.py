@@ -21,7 +21,7 @@ from fedlocal.migrations.rules import (
 )
 from fedlocal.migrations.settings import translate_targets
 from fedlocal.utils.files.checksums import verify_checksum
-from fedlocal.utils.files.reading import read_json, wrap_parse_errors
+from fedlocal.utils.files.reading import read_json, require_regular_file, wrap_parse_errors
 from fedlocal.utils.files.run_layout import LEDGER, PARTITION, PREPARATION
 from fedlocal.utils.flat_config import flatten
 
@@ -42,7 +42,8 @@ _FIRST_RELEASES = {6: (0, 7), 7: (0, 8), 8: (0, 11)}
 
 def verify_summary(path: Path) -> None:
     """Verify a summary's checksum. On Windows, 0.9 hashed the text before it gained CR LF."""
-    verify_checksum(path, sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest())
+    content = require_regular_file(path).read_bytes()
+    verify_checksum(path, sha256(content.replace(b"\r\n", b"\n")).hexdigest())
 
 
 def _mask_diverged_metrics(row: Content) -> Content:
@@ -193,7 +194,7 @@ def drop_unmet_split_rule(folder: Path, summary: Content) -> Content:
     scheme = {key.rpartition(".")[2]: settings[key] for key in settings if key[:10] == "partition."}
     name = str(scheme.get("_target_"))
     try:
-        with np.load(folder / PARTITION) as file:
+        with np.load(require_regular_file(folder / PARTITION)) as file:
             sizes, num_classes = np.diff(file["chunk_offsets"]), file["label_histogram"].shape[1]
     except OSError, ValueError, KeyError, BadZipFile:
         return summary

@@ -13,6 +13,7 @@ import yaml
 
 from fedlocal.migrations import read_stored, upgrade
 from fedlocal.utils.files.folder_lock import is_folder_locked
+from fedlocal.utils.files.reading import read_text, require_regular_file
 from fedlocal.utils.files.run_layout import (
     ERROR,
     HYDRA_RECORDS,
@@ -107,7 +108,7 @@ def read_run_entry(folder: Path) -> RunEntry:
                 record = read_stored("origin", folder / ORIGIN)
             else:
                 path = folder / HYDRA_RECORDS / "overrides.yaml"
-                typed = yaml.safe_load(path.read_text(encoding="utf-8"))
+                typed = yaml.safe_load(read_text(path))
                 record = upgrade("hydra", {"overrides": typed}, path)
         overrides = to_effective_overrides(
             record.get("overrides") or [], read_effective_setting_changes(record)
@@ -151,7 +152,7 @@ def _read_last_row(folder: Path) -> dict[str, Any]:
     file = folder / METRICS_CSV
     if not file.exists():
         return {}
-    with file.open(encoding="utf-8") as text:
+    with require_regular_file(file).open(encoding="utf-8") as text:
         rows = [*csv.DictReader(text)]
     last = [{key: float(cell) for key, cell in row.items() if cell} for row in rows[-1:]]
     return next(iter(upgrade("metrics", {"rows": last}, file)["rows"]), {})

@@ -66,7 +66,7 @@ def _show_failed_jobs(file: Path) -> None:
 
     This repeats their errors, which may have scrolled far above the table of results.
     """
-    lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
+    lines = file.read_text(encoding="utf-8").splitlines() if file.is_file() else []
     # Each reads "job 1 (lr=-1): ...".
     jobs = [line.partition(" in ")[2] for line in lines]
     if jobs:

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.files.reading import require_regular_file
 
 Array = NDArray[Any]
 
@@ -135,7 +136,7 @@ def load_ledger(path: Path) -> Ledger:
     Raises:
         ValueError: The file is not a ledger, or a later version has written it.
     """
-    with np.load(path) as file:
+    with np.load(require_regular_file(path)) as file:
         columns = upgrade("ledger", dict(file) | {"format": int(file.get("format", 1))}, path)
     if missing := {*_build_round_columns([]), *PER_CLIENT_FIELDS} - columns.keys():
         raise ValueError(

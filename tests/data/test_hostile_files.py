@@ -20,8 +20,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fedlocal import data
+from fedlocal import data, load_ledger
 from fedlocal.data.loaders.text import characters
+from fedlocal.runs.results.predictions_file import load_predictions
 from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.files import reading
 from tests.support.choices import FUZZ
@@ -215,6 +216,24 @@ def test_what_would_hang_or_fill_the_memory_is_named(name, tmp_path, monkeypatch
     with pytest.raises(ValueError, match=message) as error:
         read(tmp_path)
     assert len(str(error.value).splitlines()) == 1
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", ["summary.json", "metrics.csv", "SHA256SUMS"])
+def test_a_pipe_in_a_run_folder_is_named(name, tmp_path):
+    finished(tmp_path)
+    (tmp_path / "run" / name).unlink(missing_ok=True)
+    os.mkfifo(tmp_path / "run" / name)
+    with pytest.raises(ValueError, match=f"{name} is no regular file"):
+        show(tmp_path)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("read", [load_ledger, load_predictions])
+def test_a_pipe_is_not_opened_as_an_archive(read, tmp_path):
+    os.mkfifo(tmp_path / "a.npz")
+    with pytest.raises(ValueError, match=r"a\.npz is no regular file"):
+        read(tmp_path / "a.npz")
 
 
 READERS = {"text": data.text, "text_csv": data.text_csv, "libsvm": data.libsvm}

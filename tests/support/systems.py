@@ -37,6 +37,7 @@ NOT_ON_WINDOWS = {
         "data/test_hostile_files",
         "what_would_hang_or_fill_the_memory_is_named[pipe",
         "what_would_hang_or_fill_the_memory_is_named[links",
+        "a_pipe_",
     ),
     "NumPy has no float with more than 64 bits": _list_ids(
         "data/loaders/test_libsvm_and_npz", "npz_ambiguous_or_lossy[changes8-"

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from fedlocal.utils.files.reading import FileRefused
+from fedlocal.utils.files.reading import FileRefused, require_regular_file
 from fedlocal.utils.files.run_layout import CHECKSUMS, CLIENT_MODELS, EVENTS, WARNINGS
 from fedlocal.utils.files.writing import write_atomically
 
@@ -35,7 +35,7 @@ def update_checksums(folder: Path, file_names: Collection[str]) -> None:
     path = folder / CHECKSUMS
     if not path.exists():
         return
-    lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
+    lines = require_regular_file(path).read_text(encoding="utf-8").splitlines(keepends=True)
     renewed = [
         f"{hash_file(folder / name)}  {name}\n"
         if (name := line[66:].rstrip("\n")) in file_names
@@ -57,7 +57,7 @@ def verify_checksum(path: Path, *other_digests: str) -> None:
     sums = path.with_name(CHECKSUMS)
     if not sums.exists():
         return
-    lines = sums.read_text(encoding="utf-8", errors="replace").splitlines()
+    lines = require_regular_file(sums).read_text(encoding="utf-8", errors="replace").splitlines()
     known = {line[66:]: line[:64] for line in lines}
     if not path.is_file() or known.get(path.name) not in (hash_file(path), *other_digests):
         raise FileRefused(

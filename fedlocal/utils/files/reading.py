@@ -123,13 +123,15 @@ def wrap_parse_errors(path: Path, format_name: str, advice: str = "") -> Iterato
     """Convert any exception raised while parsing a file to a one-line `FileRefused`.
 
     Libraries document few of the exceptions that damaged files cause in them. The message ends with
-    `advice`, unless there is a Git LFS pointer at or in `path`.
+    `advice`, unless there is a Git LFS pointer at or in `path`. A pipe is refused at once.
 
     >>> with wrap_parse_errors(Path("a.json"), "JSON"):
     ...     json.loads("{")
     Traceback (most recent call last):
     fedlocal.utils.files.reading.FileRefused: cannot read a.json as JSON (Expecting property ...
     """
+    if path.is_fifo():
+        require_regular_file(path)
     try:
         yield
     except FileRefused:
