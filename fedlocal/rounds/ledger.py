@@ -127,7 +127,7 @@ def save_ledger(ledger: Ledger, path: Path) -> None:
     np.savez_compressed(path, format=np.array(FORMAT), **columns)
 
 
-def load_ledger(path: Path) -> Ledger:
+def load_ledger(path: str | Path) -> Ledger:
     """Read a run's log of bytes and local steps per client and round from an npz file.
 
     Args:
@@ -136,7 +136,7 @@ def load_ledger(path: Path) -> Ledger:
     Raises:
         ValueError: The file is not a ledger, or a later version has written it.
     """
-    with np.load(require_regular_file(path)) as file:
+    with np.load(require_regular_file(Path(path))) as file:
         columns = upgrade("ledger", dict(file) | {"format": int(file.get("format", 1))}, path)
     if missing := {*_build_round_columns([]), *PER_CLIENT_FIELDS} - columns.keys():
         raise ValueError(

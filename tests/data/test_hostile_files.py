@@ -236,6 +236,12 @@ def test_a_pipe_is_not_opened_as_an_archive(read, tmp_path):
         read(tmp_path / "a.npz")
 
 
+def test_a_ledger_is_read_from_a_path_given_as_text(tmp_path):
+    finished(tmp_path)
+    path = tmp_path / "run/ledger.npz"
+    assert len(load_ledger(str(path)).records) == len(load_ledger(path).records) > 0
+
+
 READERS = {"text": data.text, "text_csv": data.text_csv, "libsvm": data.libsvm}
 
 
