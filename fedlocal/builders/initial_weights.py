@@ -200,7 +200,7 @@ def get_setting(config: Mapping[str, Any], key: str, default: Any = None) -> Any
 def read_run_config(folder: Path) -> dict[str, Any]:
     """Return the configuration that a run stored at its start; {} for a folder of `simulate`."""
     path = folder / ORIGIN
-    if not path.is_file():
+    if not path.exists():
         return {}
     with wrap_parse_errors(path, "the origin of a run"):
         return read_stored("origin", path)["config"]

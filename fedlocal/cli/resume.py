@@ -27,7 +27,7 @@ from fedlocal.settings.overrides import (
     quote_for_hydra,
     read_search_path,
 )
-from fedlocal.utils.files.reading import wrap_parse_errors
+from fedlocal.utils.files.reading import require_regular_file, wrap_parse_errors
 from fedlocal.utils.files.run_layout import ERROR, HYDRA_RECORDS, ORIGIN, STORED_CONF, SWEEP
 from fedlocal.utils.machine.launchers import (
     RANK_VARIABLE,
@@ -67,7 +67,8 @@ def resumed_arguments_context(arguments: list[str]) -> Iterator[list[str]]:
     has_ranks = False
     # `expand` reports a missing or damaged folder.
     with suppress(Exception):
-        has_ranks = is_distributed(OmegaConf.load(folder / HYDRA_RECORDS / "config.yaml"))
+        config_file = require_regular_file(folder / HYDRA_RECORDS / "config.yaml")
+        has_ranks = is_distributed(OmegaConf.load(config_file))
     has_run = (folder / HYDRA_RECORDS).is_dir() or (folder / SWEEP).is_file()
     needs_rank_zero = not has_run and (tasks.rank if tasks else get_rank()) > 0
     if has_ranks or needs_rank_zero:

@@ -20,7 +20,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fedlocal import data, load_ledger
+from fedlocal import data, load_ledger, predict
 from fedlocal.data.loaders.text import characters
 from fedlocal.runs.results.predictions_file import load_predictions
 from fedlocal.settings.errors import ConfigError
@@ -234,6 +234,24 @@ def test_a_pipe_is_not_opened_as_an_archive(read, tmp_path):
     os.mkfifo(tmp_path / "a.npz")
     with pytest.raises(ValueError, match=r"a\.npz is no regular file"):
         read(tmp_path / "a.npz")
+
+
+@pytest.mark.extended
+def test_a_pipe_as_the_origin_of_an_unfinished_run_is_named(tmp_path):
+    os.mkfifo(tmp_path / "origin.json")
+    with pytest.raises(ValueError, match=r"origin\.json is no regular file"):
+        predict(tmp_path, "new.csv")
+
+
+@pytest.mark.extended
+def test_a_pipe_as_the_configuration_of_a_run_is_not_opened_to_resume(tmp_path):
+    (tmp_path / ".hydra").mkdir()
+    for name in ("config.yaml", "hydra.yaml"):
+        os.mkfifo(tmp_path / ".hydra" / name)
+    command = [sys.executable, "-m", "fedlocal", f"resume={tmp_path}"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 2
+    assert "hydra.yaml is no regular file" in done.stderr
 
 
 def test_a_ledger_is_read_from_a_path_given_as_text(tmp_path):
