@@ -273,6 +273,21 @@ def test_runs_of_another_command_are_refused(build):
         check_command("vrl_noniid", {"experiment", "strategy", "steps"})
 
 
+@pytest.mark.extended
+def test_a_setting_that_a_formula_derives_is_no_column_of_the_results(build, tmp_path):
+    name = "rounds_by_clients"
+    arguments = f"-m experiment={name} sqrt_clients=2,4 H=32 seed=10,11 hydra.sweep.dir={name}"
+    subprocess.run([sys.executable, "-m", "fedlocal", *arguments.split()], cwd=tmp_path, check=True)
+    again = build.collect(tmp_path / name)
+    assert import_module("result_table").settings_of(again) == ["sqrt_clients"]
+    known = build.read(name).query("strategy == 'local_sgd' and H == '32'")
+    parse_seeds = import_module("seed_values").parse_seeds
+    new, old = (one.query("metric == 'error'")["values"].map(parse_seeds) for one in (again, known))
+    for errors, stored in zip(new, old[:2], strict=True):
+        # The table has six digits.
+        assert errors.tolist() == pytest.approx(stored[[10, 11]].tolist(), rel=1e-5)
+
+
 def others(build, again, known):
     """The settings whose ends are not those of the results, up to the spread over seeds."""
     keys = [*import_module("result_table").settings_of(known), "metric"]

@@ -20,7 +20,8 @@ from fedlocal.report.analysis.metrics import (
     get_last_value,
     list_logged_metrics,
 )
-from fedlocal.report.runs import FinishedRun, read_runs
+from fedlocal.report.runs import FinishedRun, read_formulas, read_runs
+from fedlocal.report.selection.columns import list_stated_keys
 from fedlocal.report.selection.groups import Group, group_runs, list_settings
 from fedlocal.report.settings import list_varied_keys
 
@@ -49,8 +50,11 @@ def collect(folder: Path) -> pd.DataFrame:
     metrics = [metric for metric in wanted if metric in measured]
     # The same data may have another place on each machine.
     places = {argument.partition("=")[0] for argument in experiment.arguments.split()}
-    check_command(folder.name, {key for group in groups for key in group.settings} - places)
-    keys = [key for key in list_varied_keys(list_settings(groups)) if key not in places]
+    # A report also shows conditions that a formula derives from the command's settings.
+    derived = {key for run in runs for key in read_formulas(run) or ()} - {*list_stated_keys(runs)}
+    omitted = places | derived
+    check_command(folder.name, {key for group in groups for key in group.settings} - omitted)
+    keys = [key for key in list_varied_keys(list_settings(groups)) if key not in omitted]
     rows = []
     for group in groups:
         settings = {key: group.settings.get(key) or ABSENT for key in keys}
