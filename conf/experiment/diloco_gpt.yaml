@@ -11,6 +11,7 @@ K: 4
 batch_size: 8
 batch_order: round
 steps: 1000
+stop_at_steps: false   # asynchronous DiLoCo takes as many rounds as DiLoCo
 clip_norm: 1
 rate: {steps: 50}
 dataset: {context: 32, validation_fraction: 0.01, test_windows: 512}

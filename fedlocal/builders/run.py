@@ -57,7 +57,12 @@ from fedlocal.builders.preprocessing import (
     check_data_fits_weights,
     check_model_fits_weights,
 )
-from fedlocal.builders.run_length import fill_evaluation_interval, set_rounds
+from fedlocal.builders.run_length import (
+    check_clock_adds_no_rounds,
+    fill_evaluation_interval,
+    list_horizons_in_rounds,
+    set_rounds,
+)
 from fedlocal.data.dataset import Dataset, UnknownGroups
 from fedlocal.data.held_out import Site
 from fedlocal.data.loaders.nodes.node_dataset import get_schema
@@ -168,6 +173,7 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
         check_config_keys_and_types(cfg)
 
     # Build the algorithm, and partition and preprocess the data.
+    horizons = list_horizons_in_rounds(cfg)
     strategy, protocol = build_user_method(cfg) or (build_configured_strategy(cfg), RunProtocol())
     is_method = not isinstance(strategy, Strategy)
     runtime: Runtime | Engine = early_runtime or instantiate_group("runtime", cfg.runtime)
@@ -250,6 +256,7 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
         # A resume bounds the lost rounds of a private run by its stored number.
         set_rounds(cfg, sim.rounds)
     if isinstance(sim, Simulation):
+        check_clock_adds_no_rounds(cfg, sim, horizons)
         if engine is not None:
             check_flower_supports_strategy(sim)
         # The training examples of other machines cannot be evaluated here.

@@ -6,7 +6,7 @@ when it is extended.
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from math import ceil
@@ -17,9 +17,10 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.methods.method import Method
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
-from fedlocal.rounds.cohorts.cohort import compute_scheduled_steps
+from fedlocal.rounds.cohorts.cohort import compute_relative_speeds, compute_scheduled_steps
 from fedlocal.rounds.goal import COST_FIELDS, is_budget_goal
 from fedlocal.rounds.metrics import LOCAL_LOSS
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.settings.known_keys import (
     BY_STEPS_KEY,
     DECAY_STEPS_KEY,
@@ -29,6 +30,8 @@ from fedlocal.settings.known_keys import (
 from fedlocal.settings.overrides import flatten_unresolved, omit_keys, select_value
 from fedlocal.settings.targets import instantiate_group
 from fedlocal.settings.type_checks import select_shared_settings
+from fedlocal.slots import Guarantee, Timing
+from fedlocal.slots.capabilities import ScalesSteps
 from fedlocal.slots.inner.base import ConstantRate, Rate
 from fedlocal.slots.inner.lr_schedules import (
     CosineRate,
@@ -38,7 +41,7 @@ from fedlocal.slots.inner.lr_schedules import (
     WarmupRate,
 )
 from fedlocal.slots.period import Epochs, Period, period_of
-from fedlocal.slots.period.adaptive import AdaComm, iter_nested_periods
+from fedlocal.slots.period.adaptive import AdaComm, find_period_of_type, iter_nested_periods
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.flat_config import flatten, uses_differential_privacy
@@ -157,6 +160,37 @@ def _check_needs_no_rounds(cfg: DictConfig, period: Period) -> None:
             f" take steps={cfg.steps}; give rounds=N in place of steps"
             + f", or state {needs[0]}"
             * (needs[0] != "privacy")
+        )
+
+
+def list_horizons_in_rounds(cfg: DictConfig) -> list[str]:
+    """Return the schedules' keys that refer to `rounds`; `fit_run_length` may pin them later."""
+    # These schedules count steps.
+    has_decay_steps = OmegaConf.select(cfg, DECAY_STEPS_KEY) is not None
+    groups = ("outer_rate",) if has_decay_steps else _SCHEDULE_GROUPS
+    return [key for key in _list_references_to_rounds(cfg, groups) if key != "rate.shift"]
+
+
+def check_clock_adds_no_rounds(cfg: DictConfig, sim: Simulation, horizons: Sequence[str]) -> None:
+    """Raise ValueError if slow clients make a run that ends at `steps` outlast its schedules.
+
+    The `horizons` are planned for the steps of the fastest client. An asynchronous round counts the
+    mean of its clients' steps instead, and a synchronous one may lack that client.
+    """
+    period = sim.strategy.period
+    if not (horizons and sim.max_steps and find_period_of_type(period, ScalesSteps)):
+        return
+    *_, innermost = iter_nested_periods(period)
+    if innermost.steps_in(1) is None or sim.rounds <= count_planned_rounds(cfg, innermost.steps_in):
+        return
+    parts = (*sim.extensions, sim.strategy.sampling)
+    leaves_out = any(Guarantee.FULL_PARTICIPATION in part.breaks for part in parts)
+    is_shortened = sim.strategy.timing is Timing.ASYNCHRONOUS or sim.participation < 1 or leaves_out
+    if is_shortened and sim.once(compute_relative_speeds).min() < 1:
+        raise ValueError(
+            f"{horizons[0]} needs the number of rounds, but slow clients take fewer steps, so it is"
+            f" not known how many take steps={cfg.steps}; give rounds=N in place of steps, or add"
+            " stop_at_steps=false to give these steps to the fastest client"
         )
 
 

@@ -1,5 +1,7 @@
 """`stop_at_steps` and `max_steps` end a run with the round that reaches its local steps."""
 
+from itertools import pairwise
+
 import pytest
 import torch
 
@@ -59,3 +61,47 @@ def test_max_steps_equals_the_run_of_as_many_rounds(method):
     assert torch.equal(result.params, fedlocal.simulate(*given, 3, progress=False).params)
     with pytest.raises(ValueError, match="max_steps must be"):
         fedlocal.simulate(*given, max_steps=0)
+
+
+UNEQUAL = "clock.seconds_per_step=[0.01,0.05]"
+
+
+@pytest.mark.parametrize(
+    ("settings", "key"),
+    [
+        ("strategy=async_diloco rate=warmup_cosine rate.steps=2", "rate.rate.rounds"),
+        ("strategy=async_diloco rate=cosine rounds=100", "rate.rounds"),
+        ("strategy=halos rate=step", "rate.at"),
+        ("period=by_speed participation=0.5 rate=linear", "rate.rounds"),
+        ("period=by_speed faults=dropout rate=cosine", "rate.rounds"),
+        ("period=by_speed participation=0.5 strategy=diloco outer_rate=cosine", "outer_rate"),
+    ],
+)
+def test_a_schedule_that_slow_clients_would_outlast_is_refused(cli, settings, key):
+    outcome = cli(*SMALL, UNEQUAL, *settings.split(), "hydra.run.dir=run")
+    assert outcome.code != 0
+    assert key in outcome.err and "slow clients take fewer steps" in outcome.err
+
+
+@pytest.mark.parametrize(
+    ("settings", "steps"),
+    [
+        ("strategy=async_diloco", 30),
+        (f"strategy=async_diloco {UNEQUAL} stop_at_steps=false", 18),
+        (f"period=by_speed {UNEQUAL}", 30),
+        (f"period=by_speed {UNEQUAL} participation=0.5 rate.decay_steps=30", 30),
+        (f"period=quorum {UNEQUAL} participation=0.5", 30),
+    ],
+)
+def test_a_decay_ends_with_the_run_whatever_the_clock(cli, here, settings, steps):
+    run(cli, "rate=linear", *settings.split())
+    rows = read_rows(here / "run")
+    rates = [row["lr"] for row in rows]
+    assert rows[-2]["local_steps"] < steps <= rows[-1]["local_steps"]
+    assert all(earlier > later for earlier, later in pairwise(rates))
+    assert rates[-1] < 0.2 * rates[0]
+
+
+def test_a_run_without_a_horizon_makes_up_for_slow_clients(cli, here):
+    run(cli, "strategy=async_diloco", UNEQUAL)
+    assert [row["local_steps"] for row in read_rows(here / "run")] == [*range(3, 31, 3)]

@@ -97,10 +97,10 @@ def compute_scheduled_steps(
     speed_scaler = find_period_of_type(sim.strategy.period, ScalesSteps)
     if speed_scaler is None:
         return steps
-    return speed_scaler.scaled(steps, sim.once(_compute_relative_speeds)[clients])
+    return speed_scaler.scaled(steps, sim.once(compute_relative_speeds)[clients])
 
 
-def _compute_relative_speeds(sim: Simulation) -> FloatArray:
+def compute_relative_speeds(sim: Simulation) -> FloatArray:
     """Return each client's mean steps per second, divided by those of the fastest client, [K]."""
     clock = sim.timer
     everyone = np.arange(len(sim.clients))
