@@ -1,4 +1,4 @@
-"""Runs on a device that is not the CPU give the CPU's numbers: `tests/support/fake_cuda.py`."""
+"""Runs on a device that is not the CPU give the CPU's numbers: `tests/support/fake_cuda/`."""
 
 import pytest
 import torch

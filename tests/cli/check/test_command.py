@@ -174,7 +174,7 @@ def test_a_device_with_wrong_convolutions_fails(check, gpu, monkeypatch):
     monkeypatch.setattr(report, "WORKLOADS", ())
     monkeypatch.setattr(report, "REPRODUCIBILITY_CASES", ())
     gpu.jitter = True
-    monkeypatch.setattr(fake_cuda, "_jittered", lambda t: t * 1.0001)
+    monkeypatch.setattr(fake_cuda.numerics, "_jittered", lambda t: t * 1.0001)
     code, text = check("gpu", CASES["model=lenet5"], CASES["strategy=fedavg"])
     assert code == 1 and "1 passed, 1 failed" in text and "**Failed.**" in text
     assert "| model=lenet5 | failed | differs by " in text
@@ -183,10 +183,10 @@ def test_a_device_with_wrong_convolutions_fails(check, gpu, monkeypatch):
 @pytest.mark.extended
 def test_runs_with_other_bits_are_reported(check, gpu, monkeypatch):
     monkeypatch.setattr(report, "WORKLOADS", ())
-    gpu.jitter, jittered = 1e-6, fake_cuda._jittered
+    gpu.jitter, jittered = 1e-6, fake_cuda.numerics._jittered
     # Only the gradients of the first layer's weights, as with atomic additions.
     monkeypatch.setattr(
-        fake_cuda, "_jittered", lambda t: jittered(t) if t.shape[1:] == (1, 5, 5) else t
+        fake_cuda.numerics, "_jittered", lambda t: jittered(t) if t.shape[1:] == (1, 5, 5) else t
     )
     assert "| model=lenet5 | no |" in check("gpu", CASES["model=lenet5"])[1]
 

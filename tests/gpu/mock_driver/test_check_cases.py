@@ -17,7 +17,7 @@ from fedlocal.cli.check.report import compare_with_cpu
 pytestmark = pytest.mark.extended
 
 CASES = {case.name: case for case in list_all_cases()}
-# CI runs these cases, most of which need a part of CUDA that `fake_cuda.py` lacks.
+# CI runs these cases, most of which need a part of CUDA that `fake_cuda/` lacks.
 SAMPLE_WITH_GRAPHS = (
     "strategy=vrl_sgd",
     "strategy=qsparse_local_sgd",

@@ -1,6 +1,7 @@
 """The mock driver computes correctly, and has the properties of CUDA that other tests rely on."""
 
 import os
+import time
 from copy import deepcopy
 from functools import partial
 
@@ -9,6 +10,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
+from fedlocal.vectors.transfers import copy_to_device
 from tests.support.host_cuda import build
 from tests.support.host_cuda.rounding import perturb_sums
 from tests.support.host_cuda.tensors import list_tensors
@@ -162,3 +164,26 @@ def test_other_machines_skip_with_a_reason(target, value, reason, tmp_path):
         patch.setattr(target, value)
         with pytest.raises(pytest.skip.Exception, match=f"driver needs {reason}"):
             build.build_driver(tmp_path)
+
+
+def time_replay_on_stream():
+    cuda, tree = torch.cuda, (torch.tensor(3.0), torch.zeros(0), torch.arange(2).expand(2, 2))
+    x, *others = copy_to_device(tree, torch.device("cuda"))
+    start, end = (cuda.Event(enable_timing=True) for _ in range(2))
+    stream, graph = cuda.Stream(), cuda.CUDAGraph()
+    stream.wait_stream(cuda.current_stream())
+    with cuda.stream(stream):
+        graph.capture_begin(cuda.graph_pool_handle(), capture_error_mode="thread_local")
+        x.mul_(2)
+        graph.capture_end()
+        start.record()
+        graph.replay()
+        time.sleep(0.02)
+        stream.record_event(end).synchronize()
+    return [one.tolist() for one in (x, *others)], start.elapsed_time(end)
+
+
+def test_uploads_streams_and_timed_events_work(on_driver):
+    values, milliseconds = on_driver(time_replay_on_stream)
+    assert values == [6, [], [[0, 1], [0, 1]]]
+    assert 20 <= milliseconds < 20_000

@@ -3,7 +3,7 @@
 Torch's own CUDA code runs: dispatch, autograd's device thread, autocast, the choice of cuDNN and of
 fused attention, the generator, the allocator and the capture of graphs. Only the kernels are
 replaced, by CPU kernels on the same memory. Their rounding and ordering are a model of CUDA's.
-There is no timing, no concurrency, no Triton, and no random draw inside a CUDA graph.
+Events give the time of the host. There is no concurrency, no Triton, and no random draw in a graph.
 
 The driver must be loaded before torch, so it never runs in pytest's process:
 

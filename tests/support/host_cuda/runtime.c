@@ -1,5 +1,6 @@
 /* A CUDA runtime whose device memory is host memory and whose kernels do nothing. */
 #include <string.h>
+#include <time.h>
 #include <driver_types.h>
 #include "macros.h"
 
@@ -115,11 +116,17 @@ CREATE_HANDLE(cudaEventCreateWithFlags)
 DO_NOTHING(cudaStreamWaitEvent)
 DO_NOTHING(cudaStreamQuery)
 DO_NOTHING(cudaStreamDestroy)
-DO_NOTHING(cudaEventRecord)
-DO_NOTHING(cudaEventRecordWithFlags)
 DO_NOTHING(cudaEventQuery)
 DO_NOTHING(cudaEventSynchronize)
 DO_NOTHING(cudaEventDestroy)
+
+int cudaEventRecord(struct timespec *event) { return clock_gettime(CLOCK_MONOTONIC, event); }
+int cudaEventRecordWithFlags(struct timespec *event) { return cudaEventRecord(event); }
+
+int cudaEventElapsedTime(float *milliseconds, struct timespec *start, struct timespec *end) {
+    *milliseconds = 1e3 * (end->tv_sec - start->tv_sec) + 1e-6 * (end->tv_nsec - start->tv_nsec);
+    return 0;
+}
 
 int cudaDeviceGetStreamPriorityRange(int *lowest, int *highest) {
     *lowest = 0;
