@@ -1,5 +1,6 @@
 """The stand-in for a GPU keeps the rules that the other tests rely on."""
 
+import gc
 import inspect
 
 import pytest
@@ -48,3 +49,35 @@ def test_a_capture_refuses_waits_and_copies(gpu, work):
     x = torch.ones(4, device="gpu")
     with pytest.raises(RuntimeError, match="captur"), torch.gpu.graph(torch.gpu.CUDAGraph()):
         work(x)
+
+
+def test_polling_and_the_graph_context_are_waits_but_a_bare_capture_is_none(gpu):
+    stream, graph = torch.gpu.Stream(), torch.gpu.CUDAGraph()
+    with torch.gpu.stream(stream):
+        graph.capture_begin()
+        graph.capture_end()
+    event = stream.record_event()
+    torch.gpu.current_stream().wait_event(event)
+    assert gpu.count["wait"] == 0
+    for wait in (event.query, event.synchronize, stream.query, stream.synchronize):
+        wait()
+    with torch.gpu.graph(torch.gpu.CUDAGraph()):
+        assert gpu.count["wait"] == 5
+
+
+def test_tensors_and_pools_cannot_exceed_the_capacity(gpu):
+    gc.collect()
+    gpu.capacity = gpu.used + 1000
+    kept = torch.ones(200, device="gpu")
+    assert torch.gpu.mem_get_info() == (200, gpu.total_memory)
+    with pytest.raises(torch.OutOfMemoryError):
+        kept.clone()
+    with pytest.raises(torch.OutOfMemoryError), torch.gpu.graph(torch.gpu.CUDAGraph()):
+        kept.clone()
+    assert kept[:50].clone().nbytes == 200
+
+
+def test_a_fraction_of_the_memory_is_a_limit_too(gpu):
+    torch.gpu.set_per_process_memory_fraction((gpu.used + 1000) / gpu.total_memory)
+    with pytest.raises(torch.OutOfMemoryError):
+        torch.ones(1 << 20, device="gpu")

@@ -20,6 +20,15 @@ It has another name because autograd asks the driver about tensors on `cuda`. It
 - With `float64=False` it refuses float64, as Apple's GPUs (MPS) do.
 - Autocast lowers the precision of linear layers and matrix products only.
 
+It raises `RaceError` where the numbers of a real GPU could depend on timing:
+
+- Two streams use the same bytes, one of them writes, and no event or wait of the host orders them.
+  A kernel that takes indices counts as using its whole tensor, and a replay as one kernel.
+- Graphs overlap that share a pool or a capture stream. `Stream()` cycles through 32 streams.
+- A graph is replayed after another one of its capture stream was destroyed.
+- A stream allocates after one of its tensors was freed that another stream may still use.
+
+It does not see the host's writes to pinned memory, and a graph keeps its tensors alive.
 It knows nothing of cuDNN (workspaces, its LSTM), fused attention, Triton and NCCL.
 """
 
@@ -40,6 +49,7 @@ from tests.support.fake_cuda.generators import Generator, drawn, get_rng_state
 from tests.support.fake_cuda.graphs import Graph, capture_graph
 from tests.support.fake_cuda.numerics import _on_host, to_tf32
 from tests.support.fake_cuda.operations import map_nested
+from tests.support.fake_cuda.races import RaceError
 from tests.support.fake_cuda.state import (
     NAME,
     Gpu,
@@ -52,7 +62,17 @@ from tests.support.fake_cuda.state import (
 )
 from tests.support.fake_cuda.tensors import GpuTensor, copy_tensor, make_tensor
 
-__all__ = ["GpuTensor", "Graph", "_on_host", "_place", "gpu", "kernel", "present", "to_tf32"]
+__all__ = [
+    "GpuTensor",
+    "Graph",
+    "RaceError",
+    "_on_host",
+    "_place",
+    "gpu",
+    "kernel",
+    "present",
+    "to_tf32",
+]
 
 FACTORIES = ("empty.memory_format", "empty_strided", "arange", "arange.start", "arange.start_step")
 FACTORIES += ("eye", "eye.m", "linspace", "randperm", "scalar_tensor")

@@ -7,8 +7,16 @@ from functools import cache
 
 from torch import Tensor
 
-from tests.support.fake_cuda.memory import Pool
-from tests.support.fake_cuda.operations import count_work, list_tensors, list_written, map_nested
+from tests.support.fake_cuda.memory import Pool, list_uses, track_results
+from tests.support.fake_cuda.operations import (
+    count_work,
+    describe_operation,
+    list_accessed,
+    list_tensors,
+    list_written,
+    map_nested,
+)
+from tests.support.fake_cuda.races import RaceError
 from tests.support.fake_cuda.state import gpu, thread
 from tests.support.fake_cuda.streams import Stream, current_stream, synchronize, use_stream
 
@@ -25,6 +33,7 @@ class Graph:
     def __init__(self):
         self.steps, self.made, self.slots, self.overwritten = [], [], {}, []
         self.work, self.pool, self.stream = Counter(), None, None
+        self.uses, self.workspace, self._destroy = set(), None, lambda: None
         gpu.graphs.add(self)
 
     def capture_begin(self, pool=None, capture_error_mode="global"):
@@ -34,6 +43,9 @@ class Graph:
             raise RuntimeError("CUDA error: operation not permitted when stream is capturing")
         gpu.count["captures"] += 1
         self.pool, self.stream = _pools.setdefault(pool or object(), Pool()), current_stream()
+        self.workspace = self.stream.workspace
+        self.uses |= {(self.pool, None, True), (self.workspace, None, True)}
+        self._destroy = weakref.finalize(self, _free_workspace, self.stream, gpu.graphs)
         thread.capture = self
 
     def capture_end(self):
@@ -41,6 +53,7 @@ class Graph:
             raise RuntimeError("Capture must end on the same stream it began on.")
         thread.capture = None
         self.undo()
+        self.uses = {use for use in self.uses if not use[0].is_freed}
 
     def _slot_of(self, t):
         slot = self.slots.get(id(t))
@@ -56,8 +69,11 @@ class Graph:
         self.overwritten += [(t.detach(), t.clone()) for t in list_written(operation, given, named)]
         arguments = map_nested(self._slot_of, (given, named))
         result = call(given, named)
+        track_results(operation, given, named, result, self.stream)
         self.steps.append((call, arguments, [self._new(t) for t in list_tensors(result)]))
         count_work(self.work, operation, given, named, result)
+        if describe_operation(operation).has_kernel:
+            self.uses.update(list_uses(*list_accessed(operation, given, named, result)))
         return result
 
     def undo(self):
@@ -66,8 +82,12 @@ class Graph:
             Tensor.copy_(*self.overwritten.pop())
 
     def replay(self):
+        if self.workspace.is_freed:
+            raise RaceError(
+                f"destroying a graph has freed {self.workspace.name}, which this one uses"
+            )
         gpu.count.update(self.work, replays=1)
-        current_stream(self.stream.index).launch(self.work)
+        current_stream(self.stream.index).launch("a replay", self.work, self.uses)
         values = {}
         for call, arguments, slots in self.steps:
             made = list_tensors(call(*map_nested(values.__getitem__, arguments, Slot)))
@@ -78,7 +98,14 @@ class Graph:
                 t.copy_(values[slot])
 
     def reset(self):
-        self.steps = self.pool = None
+        self.steps = self.pool = self.uses = None
+        self._destroy()
+
+
+def _free_workspace(stream, graphs):
+    # The garbage of an earlier test must not disturb this one.
+    if graphs is gpu.graphs:
+        stream.free_workspace()
 
 
 @contextmanager

@@ -41,6 +41,7 @@ def describe_operation(operation):
         has_kernel=not (
             operation.is_view or name.startswith(("empty", "new_empty", "_unsafe_view"))
         ),
+        is_view=operation.is_view,
         is_pointwise=torch.Tag.pointwise in operation.tags,
         is_random=torch.Tag.nondeterministic_seeded in operation.tags,
         is_inplace_view=torch.Tag.inplace_view in operation.tags,
@@ -49,8 +50,20 @@ def describe_operation(operation):
 
 def list_written(operation, given, named):
     """Return the tensors that an operation writes to."""
-    written = describe_operation(operation).written
+    if not (written := describe_operation(operation).written):
+        return []
     return list_tensors([given[i] if i < len(given) else named.get(name) for i, name in written])
+
+
+def list_accessed(operation, given, named, result):
+    """Return the tensors that a kernel reads and those that it writes, whichever its indices."""
+    name = describe_operation(operation).name
+    skips_first = name == "copy_" or name.startswith("new_") or name.endswith("_like")
+    written = list_written(operation, given, named) + list_tensors(result)
+    # The schema does not declare that training writes the running statistics.
+    if name == "native_batch_norm" and given[5]:
+        written += list_tensors(given[3:5])
+    return list_tensors([*given[skips_first:], *named.values()]), written
 
 
 def count_work(count, operation, given, named, result):

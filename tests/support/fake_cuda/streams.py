@@ -6,6 +6,7 @@ Every kernel is computed at once. Its stream only notes what a real GPU would gu
 from collections import Counter
 from contextlib import contextmanager
 
+from tests.support.fake_cuda.races import Block
 from tests.support.fake_cuda.state import exchange_device, get_index, gpu, thread
 
 # Torch hands out the streams of a fixed pool in turn.
@@ -35,7 +36,13 @@ _streams, _requests = {}, Counter()
 
 
 class Stream:
-    """`torch.cuda.Stream`; it belongs to the device that is current when it is made."""
+    """`torch.cuda.Stream`; it belongs to the device that is current when it is made.
+
+    Attributes:
+        launches: How many kernels and replays it has been given.
+        workspace: The scratch memory of cuBLAS on this stream, whose address graphs keep.
+        freed: Its allocations that were freed while other streams used them.
+    """
 
     def __new__(cls, device=None):
         index = get_index(device)
@@ -45,8 +52,8 @@ class Stream:
     def __repr__(self):
         return f"stream {self.number}" if self.number else "the default stream"
 
-    def launch(self, work):
-        """Queue work, which has a count of "kernels" and of "bytes"."""
+    def launch(self, name, work, uses):
+        """Queue work, which has a count of "kernels" and of "bytes"; raise if its uses race."""
         clock = self.clock
         start = max(clock.time, host.time)
         duration = work["kernels"] * KERNEL_MILLISECONDS + work["bytes"] / BYTES_PER_MILLISECOND
@@ -55,10 +62,24 @@ class Stream:
             duration *= CROWDING
         clock.time = start + duration
         self.launches = clock.ended[self] = self.launches + 1
+        for block, region, is_write in uses:
+            block.use(self, region, is_write, name)
+
+    def free_workspace(self):
+        self.workspace.is_freed = True
+        self.workspace = Block(self.workspace.name)
+
+    def is_awaited(self, launches):
+        """Return whether the host has awaited that many launches of this stream."""
+        return launches <= host.ended.get(self, 0)
 
     def follows(self, other, launches):
         """Return whether new work of this stream comes after that many launches of another."""
-        return launches <= self.clock.ended.get(other, 0) or launches <= host.ended.get(other, 0)
+        return (
+            launches <= self.clock.ended.get(other, 0)
+            or other is self
+            or other.is_awaited(launches)
+        )
 
     def _list_concurrent(self):
         streams = (one for one in _streams.values() if one.index == self.index)
@@ -78,16 +99,12 @@ class Stream:
         self.wait_event(stream.record_event())
 
     def synchronize(self):
-        self.finish("wait")
+        gpu.note("wait")
+        host.join(self.clock)
 
     def query(self):
         self.synchronize()
         return True
-
-    def finish(self, kind, nbytes=0):
-        """Count a synchronization, in which the host awaits this stream."""
-        gpu.note(kind, nbytes)
-        host.join(self.clock)
 
 
 class Event:
@@ -120,7 +137,7 @@ class Event:
         for event in (self, end_event):
             if not event.is_timed or event.clock is None:
                 raise ValueError("Both events must be recorded, with 'enable_timing=True'.")
-            if any(n > host.ended.get(stream, 0) for stream, n in event.clock.ended.items()):
+            if not all(stream.is_awaited(n) for stream, n in event.clock.ended.items()):
                 raise RuntimeError("Both events must be completed before calculating elapsed time.")
         return end_event.clock.time - self.clock.time
 
@@ -129,6 +146,7 @@ def _get_stream(index, number):
     if (index, number) not in _streams:
         made = _streams[index, number] = object.__new__(Stream)
         made.index, made.number, made.launches, made.clock = index, number, 0, Clock()
+        made.workspace, made.freed = Block(f"the workspace of {made}"), []
     return _streams[index, number]
 
 

@@ -8,10 +8,11 @@ from torch import Tensor, nn
 
 from tests.support import fake_cuda
 from tests.support.fake_cuda.generators import own_generators
-from tests.support.fake_cuda.memory import is_pinned, track_storage
+from tests.support.fake_cuda.memory import find_allocation, is_pinned, list_uses, track_results
 from tests.support.fake_cuda.operations import (
     count_work,
     describe_operation,
+    list_accessed,
     list_tensors,
     map_nested,
 )
@@ -44,7 +45,6 @@ class GpuTensor(Tensor):
         )
         made.held = held
         gpu.touched.add(index)
-        track_storage(held)
         return made
 
     @classmethod
@@ -52,7 +52,8 @@ class GpuTensor(Tensor):
         return _computed(operation, args, kwargs or {})
 
     def tolist(self):
-        current_stream(self.device).finish("to host", self.nbytes)
+        gpu.note("to host", self.nbytes)
+        _read_on_host([self.held], current_stream(self.device))
         return self.held.tolist()
 
     def numpy(self, *, force=False):
@@ -65,7 +66,7 @@ class GpuTensor(Tensor):
         return torch.tensor(data, **{"dtype": self.dtype, "device": self.device} | given)
 
     def record_stream(self, stream):
-        pass
+        find_allocation(self.held).recorded.add(stream)
 
     def data_ptr(self):
         return self.held.data_ptr()
@@ -137,17 +138,28 @@ def _check(operation, name, args, kwargs, tensors):
     return found
 
 
+def _read_on_host(held, stream):
+    stream.launch("a copy to the host", Counter(), list_uses(held, ()))
+    host.join(stream.clock)
+
+
 def _launched(operation, call, stream, given, named):
     """Compute an operation, and add it to its stream or to the graph that is being captured."""
     graph = thread.capture
     if graph is not None and graph.stream is stream:
         return graph.add(operation, call, given, named)
     result = call(given, named)
-    if describe_operation(operation).has_kernel:
-        work = Counter()
+    track_results(operation, given, named, result, stream)
+    facts = describe_operation(operation)
+    if facts.has_kernel:
+        work = {"kernels": 0, "bytes": 0}
         count_work(work, operation, given, named, result)
-        gpu.count.update(work)
-        stream.launch(work)
+        for key, amount in work.items():
+            gpu.count[key] += amount
+        uses = list_uses(*list_accessed(operation, given, named, result))
+        if facts.name in PRODUCTS:
+            uses.append((stream.workspace, None, True))
+        stream.launch(facts.name, work, uses)
     return result
 
 
@@ -167,8 +179,8 @@ def _computed(operation, args, kwargs):
     for transfer in transfers:
         gpu.note(*transfer)
     place = _device(kwargs.get("device") or NAME)
-    index = next(t.device.index for t in tensors if isinstance(t, GpuTensor))
-    index = index if place.index is None else place.index
+    indices = [t.get_device() for t in tensors if isinstance(t, GpuTensor)]
+    index = indices[0] if place.index is None else place.index
     if "device" in named:
         named["device"] = "cpu"
     # A graph keeps the flags of its capture.
@@ -177,10 +189,17 @@ def _computed(operation, args, kwargs):
     call = partial(fake_cuda._on_host, operation, name, index, is_tf32)
     stream = current_stream(index)
     if place.type == "cpu":
-        host.join(stream.clock)
+        if transfers:
+            _read_on_host(given[:1], stream)
         # Never the device's own memory.
         return map_nested(torch.clone, call(given, named))
+    # Torch orders a copy between two devices with the current streams of both.
+    peers = [current_stream(other).clock for other in indices if other != index]
+    for peer in peers:
+        stream.clock.join(peer)
     result = _launched(operation, call, stream, given, named)
+    for peer in peers:
+        peer.join(stream.clock)
     if any(kind != "uploads" for kind, _ in transfers):
         host.join(stream.clock)
     if facts.is_inplace_view:
