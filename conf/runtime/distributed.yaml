@@ -7,3 +7,4 @@ inner:
   executor: auto
   clients_per_batch: null
   program: auto
+  lanes: null

@@ -22,3 +22,4 @@ inner:
   executor: auto
   clients_per_batch: null
   program: auto
+  lanes: null

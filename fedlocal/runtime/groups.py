@@ -7,7 +7,7 @@ mask to `Objective.step`, which leaves padding out of the loss (`objective/steps
 from collections.abc import Callable, Sequence
 from math import ceil
 from operator import getitem
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -37,6 +37,8 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.machine.device import get_gpu_memory_budget
 from fedlocal.utils.run_warnings import suppress_warnings
 from fedlocal.utils.text import format_count
+from fedlocal.vectors.rows import LazyRows
+from fedlocal.vectors.transfers import copy_to_device
 from fedlocal.vectors.trees import Tree, expand, leaves, take, tree_map, unflatten_like
 
 Executor = Literal["auto", "vectorized", "vectorised", "chunked", "sequential"]
@@ -167,60 +169,98 @@ def _find_memory_owner(node: Node) -> Node:
     return node
 
 
-def pad_and_stack_round_inputs(
-    cohort_work: CohortWork, client_positions: IntArray, like: Tensor, can_pad: Callable[[], bool]
-) -> PaddedWork:
-    """Pad and stack the mini-batches, learning rates and other round inputs of G clients for vmap.
+class GroupInputs(NamedTuple):
+    """The part of a round's plan that concerns a group of G clients.
 
-    `client_positions` [G] selects the clients in `cohort_work`. Per-step tensors are
-    [steps, G, ...]. The caller ensures that the clients' mini-batches have equal sizes or may be
-    padded.
+    Attributes:
+        rows: The clients' positions in the cohort, [G].
+        ids: The same positions on the device.
+        work: Their padded work on the device, without `noise` and `label_counts`.
+    """
+
+    rows: IntArray
+    ids: Tensor
+    work: PaddedWork
+
+    def select(self, tree: Tree) -> Tree:
+        """Return these clients' rows of a tree of tensors or `LazyRows` of the whole cohort."""
+        if len(self.rows) == 1:
+            # Views: an index would copy the state, the model and the controls.
+            return expand(take(tree, int(self.rows[0])), 1)
+        return tree_map(self._index, tree)
+
+    def complete_work(self, cohort_work: CohortWork) -> PaddedWork:
+        """Return the work with the inputs that may be as large as a model, and so are read late."""
+        noise, counts = tree_map(self._index, (cohort_work.noise, cohort_work.label_counts))
+        return self.work._replace(noise=noise, label_counts=counts)
+
+    def _index(self, stack: Tree) -> Tree:
+        if isinstance(stack, LazyRows):
+            return stack[self.rows]
+        return stack if is_full_range(self.rows, len(stack)) else stack[self.ids]
+
+
+def upload_group_inputs(
+    cohort_work: CohortWork, row_groups: list[IntArray], like: Tensor, can_pad: Callable[[], bool]
+) -> list[GroupInputs]:
+    """Pad and stack the work of each group for vmap, and copy all of it to the device at once.
+
+    `row_groups` has the positions of each group's clients in `cohort_work`. The caller ensures that
+    their mini-batches have equal sizes or may be padded.
 
     `like` has the run's dtype and device. `can_pad` returns whether a client's whole dataset may be
     split into padded chunks, and is called only if the strategy needs full-batch gradients or
     losses.
     """
-    steps = cohort_work.steps[client_positions]
-    rates = torch.tensor(cohort_work.rates[client_positions, : steps.max()], dtype=like.dtype)
-    widths = np.array([cohort_work.indices[row].shape[1] for row in client_positions])
-    picked = (
-        slice(None)
-        if is_full_range(client_positions, len(cohort_work.clients))
-        else torch.from_numpy(client_positions)
+    on_host = torch.empty(0, dtype=like.dtype)
+    inputs = tuple(
+        (torch.from_numpy(rows), _pad_and_stack_work(cohort_work, rows, on_host, can_pad))
+        for rows in row_groups
     )
+    uploaded = copy_to_device(inputs, like.device)
+    return [GroupInputs(rows, *one) for rows, one in zip(row_groups, uploaded, strict=True)]
+
+
+def _pad_and_stack_work(
+    cohort_work: CohortWork, rows: IntArray, like: Tensor, can_pad: Callable[[], bool]
+) -> PaddedWork:
+    """Return the work of G clients on the host; per-step tensors are [steps, G, ...]."""
+    steps = cohort_work.steps[rows]
+    longest = int(steps.max())
+    rates = torch.tensor(cohort_work.rates[rows, :longest], dtype=like.dtype)
+    widths = np.array([cohort_work.indices[row].shape[1] for row in rows])
 
     def stack(arrays: list[IntArray]) -> Tensor | tuple[()]:
-        return _pad_and_stack([arrays[row] for row in client_positions], like) if arrays else ()
+        return _pad_and_stack([arrays[row] for row in rows]) if arrays else ()
 
     # The seeds of the model's randomness, such as dropout, and the steps that train shared
     # parameters. Both are [steps, G].
     keys = shared = ()
     if cohort_work.keys.size:
-        keys = torch.from_numpy(cohort_work.keys[client_positions, : steps.max()])
-        keys = _transpose_steps_first(keys).to(like.device)
+        keys = _transpose_steps_first(torch.from_numpy(cohort_work.keys[rows, :longest]))
     if cohort_work.personal_steps:
-        shared = build_shared_step_mask(cohort_work, int(steps.max()), like)
-        shared = _transpose_steps_first(shared.repeat(len(client_positions), 1))
+        shared = build_shared_step_mask(cohort_work, longest, like)
+        shared = _transpose_steps_first(shared.repeat(len(rows), 1))
     full_batch = ()
     if cohort_work.full_batch:
-        examples = [cohort_work.full_batch[row] for row in client_positions]
+        examples = [cohort_work.full_batch[row] for row in rows]
         full_keys = cohort_work.full_keys
-        full_keys = full_keys[client_positions] if full_keys.size else full_keys
+        full_keys = full_keys[rows] if full_keys.size else full_keys
         full_batch = build_chunked_full_batch(examples, full_keys, like, can_pad)
+    absent: Tree = ()
     return PaddedWork(
         batches=Batch(
-            indices=_pad_and_stack([cohort_work.indices[row] for row in client_positions], like),
-            active=tree_map(_transpose_steps_first, _build_padding_mask(steps, like)),
+            indices=_pad_and_stack([cohort_work.indices[row] for row in rows]),
+            active=tree_map(_transpose_steps_first, _build_padding_mask(steps)),
             draws=stack(cohort_work.draws),
             key=keys,
             shared=shared,
             drawn=stack(cohort_work.drawn),
         ),
-        mask=_build_padding_mask(widths, like),
-        rates=_transpose_steps_first(rates).to(like.device),
-        noise=cohort_work.noise[picked],
+        mask=_build_padding_mask(widths),
+        rates=_transpose_steps_first(rates),
+        noise=absent,
         full_batch=full_batch,
-        label_counts=take(cohort_work.label_counts, picked),
     )
 
 
@@ -259,31 +299,31 @@ def is_full_range(rows: IntArray, count: int) -> bool:
     return len(rows) == count and rows.tolist() == [*range(count)]
 
 
-def _pad_and_stack(arrays: list[IntArray], like: Tensor) -> Tensor:
+def _pad_and_stack(arrays: list[IntArray]) -> Tensor:
     """Zero-pad one array [steps, batch size, ...] per client, and stack them along axis 1.
 
-    The result is [max steps, clients, max batch size, ...], on the device of `like`.
+    The result is [max steps, clients, max batch size, ...].
     """
     steps, widths, *_ = map(max, zip(*[array.shape for array in arrays], strict=True))
     if steps > 1 and all(len(array) == steps and array.strides[0] == 0 for array in arrays):
         # Full batches, which all steps share.
-        first_step = _pad_and_stack([array[:1] for array in arrays], like)
+        first_step = _pad_and_stack([array[:1] for array in arrays])
         return first_step.expand(steps, *first_step.shape[1:])
     stacked = np.zeros((steps, len(arrays), widths, *arrays[0].shape[2:]), dtype=np.int64)
     for row, client_array in enumerate(arrays):
         stacked[: client_array.shape[0], row, : client_array.shape[1]] = client_array
-    return torch.from_numpy(stacked).to(like.device)
+    return torch.from_numpy(stacked)
 
 
-def _build_padding_mask(lengths: IntArray, like: Tensor) -> Tensor | tuple[()]:
-    """Return a mask whose row i is True in its first `lengths[i]` entries, on `like`'s device.
+def _build_padding_mask(lengths: IntArray) -> Tensor | tuple[()]:
+    """Return a mask whose row i is True in its first `lengths[i]` entries.
 
     Returns () if all lengths are equal, since nothing is padded then.
     """
     longest = lengths.max()
     if (lengths == longest).all():
         return ()
-    return torch.from_numpy(np.arange(longest) < lengths[:, None]).to(like.device)
+    return torch.from_numpy(np.arange(longest) < lengths[:, None])
 
 
 class NotBatchable(Exception):

@@ -201,6 +201,8 @@ KEY_ROLES = {
     "clock": Role.CONDITION,
     "deadline": Role.CONDITION,
     "runtime": Role.STACKED,
+    "runtime.lanes": Role.FREE | Role.NEUTRAL,
+    "runtime.inner.lanes": Role.FREE | Role.NEUTRAL,
     "runtime.reuse": Role.FREE | Role.NEUTRAL,
     "runtime.timeout_seconds": Role.FREE,
     "runtime.patience_seconds": Role.FREE,

@@ -21,10 +21,10 @@ from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import gpt
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
+from fedlocal.runtime.lane import Lane, _is_replay_close
 from fedlocal.runtime.round_parts import split_clients_into_fixed_sizes
 from fedlocal.runtime.tracing import layer_updates
 from fedlocal.runtime.tracing.backends import BackendSelector
-from fedlocal.runtime.tracing.cuda_graphs import CudaGraphStepLoop, _is_replay_close
 from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.slots.period import Epochs
 from fedlocal.vectors.trees import leaves, scan, tree_map
@@ -43,9 +43,19 @@ OTHERS = [one for one in KINDS if one.id not in BASIC]
 
 
 def captured(step, device="gpu:0"):
-    return CudaGraphStepLoop(
-        TracedFunction(step, BackendSelector("recorded", 1)), torch.device(device)
-    )
+    """Return a function that takes these steps on one lane."""
+    traced, lane = TracedFunction(step, BackendSelector("recorded", 1)), Lane(torch.device(device))
+
+    def take_steps(state, per_step, shared):
+        with torch.accelerator.device_index(torch.device(device).index):
+            program, _ = traced.prepare_step((state, per_step[0], shared))
+            turns = lane.take_steps(program, state, per_step, shared)
+            with pytest.raises(StopIteration) as stop:
+                while True:
+                    next(turns)
+        return stop.value.value
+
+    return take_steps
 
 
 STEPS = {
@@ -64,14 +74,14 @@ STEPS = {
 @pytest.mark.parametrize("name", STEPS)
 def test_replays_equal_the_steps_and_change_no_argument(gpu, name):
     replayed, results = captured(STEPS[name]), []
-    for steps in (3, 1, 4):
+    for steps in (3, 1, 130):
         host = (torch.rand(2, 2), torch.rand(2, 2)), torch.rand(steps, 2, 2), torch.rand(2, 2)
         arguments = tree_map(lambda t: t.to("gpu"), host)
         results.append((replayed(*arguments), scan(STEPS[name], *host)))
         assert all(a.cpu().equal(b) for a, b in zip(leaves(arguments), leaves(host), strict=True))
     for ours, expected in results:
         torch.testing.assert_close(tree_map(torch.Tensor.cpu, ours), expected, rtol=0, atol=0)
-    assert (gpu.count["captures"], gpu.count["replays"]) == (1, 1 + 8)
+    assert (gpu.count["captures"], gpu.count["replays"]) == (1, 1 + 134)
 
 
 def test_an_update_is_written_in_place(gpu):
@@ -79,7 +89,8 @@ def test_an_update_is_written_in_place(gpu):
     step = captured(lambda x, row, _: (x[0] + row[0]).unsqueeze(0))
     assert step(ones, ones[None], ()).tolist() == [[2] * 5]
     (graph,) = gpu.graphs
-    assert graph.work["kernels"] == 1
+    # Two more select the row and count the step.
+    assert graph.work["kernels"] == 1 + 2
 
 
 def test_a_graph_on_the_second_gpu(gpu):
@@ -100,9 +111,10 @@ def test_a_constant_that_gets_other_memory_is_captured_again(gpu, monkeypatch):
 
 
 def test_a_graph_whose_replay_is_wrong_is_not_used(gpu, monkeypatch, caplog):
+    expected = simulate(ragged.small_model(), "cpu")
     monkeypatch.setattr(fake_cuda.Graph, "replay", lambda graph: None)
-    one = torch.ones(1, 2, device="gpu")
-    assert captured(lambda x, row, _: x + row)(one[0], one, ()).tolist() == [2, 2]
+    found = simulate(ragged.small_model(), "gpu")
+    torch.testing.assert_close(found.params.cpu(), expected.params, rtol=0, atol=1e-12)
     assert "runs without one: its replay gives different results" in caplog.text
 
 
@@ -140,10 +152,11 @@ def test_a_changed_python_value_is_noticed(gpu):
 
 def test_a_number_on_the_host_is_read_in_every_step(gpu):
     factor, one = torch.tensor(2.0), torch.ones(1, 2, device="gpu")
-    step = captured(lambda x, row, _: x * factor)
-    assert step(one[0], one, ()).tolist() == [2, 2]
+    traced = TracedFunction(lambda x, row, _: x * factor, BackendSelector("recorded", 1))
+    assert traced.prepare_step((one[0], one[0], ()))[0].obstacle == ON_HOST
+    assert traced.scan(one[0], one, ()).tolist() == [2, 2]
     factor.fill_(3.0)
-    assert step(one[0], one, ()).tolist() == [3, 3]
+    assert traced.scan(one[0], one, ()).tolist() == [3, 3]
 
 
 @pytest.mark.extended
@@ -280,7 +293,7 @@ def test_unequal_clients_need_three_graphs_and_few_further_steps(gpu, monkeypatc
     clients = [(torch.randn(n, 8), torch.randint(10, (n,))) for n in sizes]
     # The default plan of a long run, of which the first rounds are counted.
     method = Algorithm(strategies.fedavg(epochs=1), 1000, 50, 0.1, 0)
-    environment = Environment(Vmapped(executor=executor), "gpu")
+    environment = Environment(Vmapped(executor=executor, lanes=1), "gpu")
     sim = prepare(Problem(nn.Linear(8, 10), clients), method, environment, Observation())
     sim, on_host, computed, counted = replace(sim, train=None), fake_cuda._on_host, [], 0
 
@@ -403,6 +416,7 @@ def test_a_failed_capture_warns_once_and_changes_no_bit(gpu, monkeypatch, caplog
     with caplog.at_level(logging.WARNING):
         found, about = run_epochs()
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
-    assert gpu.count["captures"] == fails_at and gc.isenabled()
+    # One more capture makes torch's generator usable again.
+    assert gpu.count["captures"] == fails_at + 1 and gc.isenabled()
     assert caplog.text.count("could not be captured as a CUDA graph") == 1
     assert about.endswith("without a CUDA graph: operation not permitted when stream is capturing")

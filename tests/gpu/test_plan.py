@@ -15,7 +15,8 @@ from fedlocal.objective import construction
 from fedlocal.objective.checks import batch_checks, set_sample
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
-from fedlocal.runtime.tracing import backends, cuda_graphs
+from fedlocal.runtime import lane
+from fedlocal.runtime.tracing import backends
 from fedlocal.runtime.tracing.traced_function import TracedFunction
 from tests.support import fake_cuda
 from tests.support.choices import sample
@@ -31,7 +32,7 @@ def only_counted(monkeypatch):
     """Count replays without computing them; other tests check their numbers, and the trials."""
     gpu = fake_cuda.gpu
     monkeypatch.setattr(fake_cuda.Graph, "replay", lambda graph: gpu.count.update(graph.work))
-    monkeypatch.setattr(cuda_graphs, "_is_replay_close", lambda *_: True)
+    monkeypatch.setattr(lane, "_is_replay_close", lambda *_: True)
     monkeypatch.setattr(
         TracedFunction, "_check_program", lambda self, _, eager: self._build_program(eager.trees)
     )

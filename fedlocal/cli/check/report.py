@@ -38,7 +38,6 @@ from fedlocal.runs.local_run import run_to_result
 from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.trainers import run_to_completion
 from fedlocal.runtime.tracing import backends
-from fedlocal.runtime.tracing.cuda_graphs import supports_cuda_graphs
 from fedlocal.runtime.tracing.trace import shorten_error
 from fedlocal.settings.compose import build_run_metadata, compose
 from fedlocal.utils.files.reading import read_json
@@ -52,6 +51,7 @@ from fedlocal.utils.machine.device import (
 from fedlocal.utils.run_warnings import collect_warnings, suppress_warnings
 from fedlocal.utils.source_code import __version__
 from fedlocal.utils.text import escape_control_characters, escape_markdown, format_count
+from fedlocal.vectors.transfers import has_streams
 
 # The cases that are run twice: a perceptron, convolutions and attention.
 REPRODUCIBILITY_CASES = ("strategy=scaffold", "model=lenet5", "model=resnet18_gn", "model=gpt")
@@ -160,7 +160,7 @@ def _run_and_print_cpu_comparisons(
         f" difference is {largest:.1e} (a ratio above 1 fails)."
     )
     notes = [(o.case.name, o.status, o.detail) for o in outcomes if o.status != "passed"]
-    if supports_cuda_graphs(device):
+    if has_streams(device):
         captured = sum("captured as" in outcome.detail for outcome in passed)
         print(f"CUDA graphs were used in {format_count(captured, 'case')}.")
         notes += [(o.case.name, o.status, o.detail) for o in passed if "without a CUDA" in o.detail]

@@ -90,6 +90,25 @@ def optimize_cpu_layouts(graph: GraphModule) -> None:
     remove_dead_code(graph)
 
 
+def use_channels_last(graph: GraphModule) -> None:
+    """Make the images and weights of a graph's convolutions channels-last, before it is compiled.
+
+    A GPU's tensor cores need that layout, so cuDNN would convert all of them at every call. The
+    compiler joins these conversions with the operations before them.
+    """
+    convolutions = [node for node in graph.graph.nodes if get_convolution_groups(node)]
+    if not convolutions or has_in_place_ops(graph) or depends_on_strides(graph):
+        return
+    enforce_kernel_input_strides(graph)
+    for node in convolutions:
+        positions = (0, 1) if node.target is aten.convolution.default else (0, 1, 2)
+        _convert_input_layouts(node, positions, torch.channels_last)
+    for node in graph.graph.nodes:
+        if node.target in (aten.view.default, UNSAFE_VIEW):
+            node.target = aten.reshape.default
+    graph.recompile()
+
+
 def remove_convolution_copies(graph: GraphModule) -> None:
     """Remove the image copies that vmap puts between grouped convolutions and poolings."""
     if has_in_place_ops(graph) or depends_on_strides(graph) or not _has_grouped_convolutions(graph):

@@ -125,6 +125,10 @@ class TracedFunction:
         program = self._find_program(trees, [], is_step=True, rechecks=False)
         return program.call, self._is_check_due(program)
 
+    def recheck_step(self, trees: Tree) -> None:
+        """Compare the traced step with the eager one on these arguments, if that is due."""
+        self._find_program(trees, [], is_step=True, rechecks=True)
+
     def scan(self, state: Tree, each: Tree, rest: Tree) -> Tree:
         """Run the traced step once per row of `each` and return the last state, like `trees.scan`.
 
@@ -156,7 +160,7 @@ class TracedFunction:
                     next_step = step.in_place if isinstance(step, InPlaceCpuStep) else step
                 if is_due and row is steps[0 if self._status.is_huge else -1]:
                     trees = unflatten_like(state, state_leaves), unflatten_like(each, row), rest
-                    self._find_program(trees, [], is_step=True, rechecks=True)
+                    self.recheck_step(trees)
                 state_leaves = step(*state_leaves, *row, *shared)
         return unflatten_like(state, state_leaves)
 

@@ -188,6 +188,15 @@ def get_gpu_memory_budget(device: torch.device) -> int:
     return int(total * float(os.environ.get(MEMORY_SHARE_VARIABLE, "1")))
 
 
+def measure_available_gpu_bytes(device: torch.device) -> int:
+    """Return the bytes that this process can still allocate on a GPU, within its budget and cap."""
+    cuda = torch.get_device_module(device)
+    free, total = cuda.mem_get_info(device)
+    cap = int(total * cuda.get_per_process_memory_fraction(device))
+    usable = min(free + cuda.memory_reserved(device), cap, get_gpu_memory_budget(device))
+    return usable - cuda.memory_allocated(device)
+
+
 @cache
 def has_float64(device: torch.device) -> bool:
     """Return whether a device supports float64; Apple's GPUs (MPS) do not."""
