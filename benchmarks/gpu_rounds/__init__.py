@@ -1,0 +1,1 @@
+"""The cases, contenders and measurements of `benchmarks/gpu.py`."""
