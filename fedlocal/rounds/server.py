@@ -33,7 +33,8 @@ from fedlocal.slots.mixing.base import RunsOnClients
 from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import HookError
-from fedlocal.vectors.rows import LazyRows, SharedRows, unwrap_shared_rows
+from fedlocal.vectors.rows import LazyRows, SharedRows, locate_rows, unwrap_shared_rows
+from fedlocal.vectors.transfers import copy_to_device
 from fedlocal.vectors.trees import Tree, is_absent, map_rows, weighted_mean
 
 
@@ -323,15 +324,17 @@ def build_round_info(
     else:
         fraction = len(members) / len(sim.clients)
 
-    def to_run_tensor(value: Any) -> Tensor:
-        # With a dtype: a Python number would be rounded to float32 first.
-        return torch.as_tensor(value, dtype=like.dtype).to(like.device)
-
-    rows = (
-        torch.as_tensor(members, device=like.device)
-        if is_absent(chosen_model_indices)
-        else chosen_model_indices
+    step_sums = torch.cumsum(effective_lrs, 0)[torch.from_numpy(shared_steps - 1)]
+    values = weights, average_learning_rates(lrs), steps, step_sums, sim.widths[members]
+    # With a dtype: a Python number would be rounded to float32 first.
+    weights, lr, steps, step_sums, batch_sizes = copy_to_device(
+        tuple(torch.as_tensor(value, dtype=like.dtype) for value in values), like.device
     )
+    rows = chosen_model_indices
+    if is_absent(rows):
+        rows = torch.as_tensor(members)
+        # A single global model needs only the number of clients.
+        rows = rows if len(state.server.anchor) == 1 else copy_to_device(rows, like.device)
     start_models = build_start_models(
         sim, state.server.anchor, rows, members, round_index=plan.round_index, lazy=lazy_models
     )
@@ -339,15 +342,15 @@ def build_round_info(
     return round_class(
         round_index=plan.round_index,
         read=start_models,
-        weights=to_run_tensor(weights),
+        weights=weights,
         fraction=fraction,
-        lr=to_run_tensor(average_learning_rates(lrs)),
-        steps=to_run_tensor(steps),
-        step_sums=to_run_tensor(torch.cumsum(effective_lrs, 0)[torch.from_numpy(shared_steps - 1)]),
+        lr=lr,
+        steps=steps,
+        step_sums=step_sums,
         seed=sim.server_seed if isinstance(sim, Simulation) else sim.seed,
         scale=scale,
         staleness=like.new_full((len(members),), get_round_staleness(sim)),
-        batch_sizes=to_run_tensor(sim.widths[members]),
+        batch_sizes=batch_sizes,
     )
 
 
@@ -408,8 +411,9 @@ def build_start_models(
     """
 
     def build_rows(places: IntArray | slice) -> Tensor:
+        picked = places if isinstance(places, slice) else locate_rows(places, model_indices.device)
         return sim.compute_start_models(
-            select_global_models(global_models, model_indices[places]), members[places], round_index
+            select_global_models(global_models, model_indices[picked]), members[places], round_index
         )
 
     if lazy and len(global_models) > 1:

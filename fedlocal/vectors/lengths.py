@@ -16,7 +16,7 @@ _norm = partial(torch.linalg.vector_norm, dim=-1)
 def l2_norm(x: Rows) -> Tensor:
     """Return the Euclidean norm of each vector, [..., P] -> [...].
 
-    Long vectors are processed in chunks for accuracy. On a CPU, torch's norm loses terms that are
+    On a CPU, long vectors are processed in chunks, since torch's norm there loses terms that are
     small compared with the running sum: in float32 it is 0.04 % too small for 11 million entries,
     and 1.5 % for 124 million. For a `RunningSums`, the recorded norms of its rows are returned.
 
@@ -25,7 +25,7 @@ def l2_norm(x: Rows) -> Tensor:
     """
     if isinstance(x, RunningSums):
         return x.lengths
-    if x.shape[-1] <= NORM_CHUNK_SIZE:
+    if x.shape[-1] <= NORM_CHUNK_SIZE or x.is_cuda:
         return _norm(x)
     whole = x.shape[-1] // NORM_CHUNK_SIZE * NORM_CHUNK_SIZE
     pieces = _norm(x[..., :whole].unflatten(-1, (-1, NORM_CHUNK_SIZE)))

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import cache, partial
 from typing import NamedTuple
 
 import numpy as np
@@ -11,11 +12,49 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.vectors.lengths import l2_norm
-from fedlocal.vectors.running_sums import Rows, RunningSums
+from fedlocal.vectors.running_sums import Places, Rows, RunningSums, write_rows
+from fedlocal.vectors.transfers import copy_to_device
 from fedlocal.vectors.trees import Tree, concatenate, leaves, take, tree_map, weighted_mean
 
 # Indices of rows in a stack.
 RowIndices = NDArray[np.int64]
+
+
+def find_slice(indices: RowIndices) -> slice | None:
+    """Return the slice that selects these indices; None unless they are consecutive.
+
+    >>> find_slice(np.array([2, 3])), find_slice(np.array([3, 2]))
+    (slice(2, 4, None), None)
+    """
+    values = indices.tolist()
+    first = values[0] if values else 0
+    stop = first + len(values)
+    return slice(first, stop) if values == [*range(first, stop)] else None
+
+
+def locate_rows(indices: RowIndices, device: torch.device) -> Places:
+    """Return what selects these rows of a tensor on `device`, without a wait for the device."""
+    return find_slice(indices) or copy_to_device(torch.from_numpy(indices), device)
+
+
+class RowLocator:
+    """`locate_rows` for rows that come in a known order, which is copied to the device once."""
+
+    def __init__(self, order: RowIndices) -> None:
+        """Expect these distinct indices, a few at a time. Other indices only cost a copy."""
+        self._order = order
+        self._ranks = {index: rank for rank, index in enumerate(order.tolist())}
+        self._copy = cache(partial(copy_to_device, torch.from_numpy(order)))
+
+    def locate(self, indices: RowIndices, device: torch.device) -> Places:
+        """Return what selects these rows of a tensor on `device`."""
+        if places := find_slice(indices):
+            return places
+        first = self._ranks.get(int(indices[0]), 0)
+        expected = slice(first, first + len(indices))
+        if np.array_equal(indices, self._order[expected]):
+            return self._copy(device)[expected]
+        return locate_rows(indices, device)
 
 
 class StackBuilder:
@@ -28,9 +67,10 @@ class StackBuilder:
             first, and is complete once `put` has received every row.
     """
 
-    def __init__(self, count: int) -> None:
-        """Prepare for `count` rows in total."""
+    def __init__(self, count: int, order: RowIndices | None = None) -> None:
+        """Prepare for `count` rows in total; `order` [count] is their likely order, if known."""
         self._count = count
+        self._locate = locate_rows if order is None else RowLocator(order).locate
         self.rows: Tree = None
 
     def put(self, places: RowIndices, rows: Tree) -> None:
@@ -40,21 +80,28 @@ class StackBuilder:
             return
         if self.rows is None:
             self.rows = tree_map(lambda t: t.new_empty(self._count, *t.shape[1:]), rows)
-        ids = torch.from_numpy(places)
+        located: dict[torch.device, Places] = {}
         for whole, part in zip(leaves(self.rows), leaves(rows), strict=True):
-            whole.index_copy_(0, ids.to(whole.device), part)
+            if whole.device not in located:
+                located[whole.device] = self._locate(places, whole.device)
+            write_rows(whole, located[whole.device], part)
 
 
-def assemble_rows(indexed_batches: Iterable[tuple[RowIndices, Tree]], num_rows: int) -> Tree:
+def assemble_rows(
+    indexed_batches: Iterable[tuple[RowIndices, Tree]],
+    num_rows: int,
+    order: RowIndices | None = None,
+) -> Tree:
     """Stack batches of rows, which may come in any order, into tensors of `num_rows` rows.
 
     Each batch is a pair of n positions in the result and their rows, a tree of tensors [n, ...].
-    Together, the batches must cover every position.
+    Together, the batches must cover every position. If they come in the `order` [num_rows], their
+    positions need only one copy to a GPU.
 
     >>> assemble_rows([(np.array([1]), torch.tensor([5])), (np.array([0]), torch.tensor([7]))], 2)
     tensor([7, 5])
     """
-    stack = StackBuilder(num_rows)
+    stack = StackBuilder(num_rows, order)
     for indices, rows in indexed_batches:
         stack.put(indices, rows)
         # Free them before the next part is made.
@@ -71,16 +118,16 @@ def accumulate_weighted_sum(
     """
     sums = RunningSums([weights])
     for indices, rows in indexed_batches:
-        add_rows_to_sums(sums, torch.from_numpy(indices).to(rows.device), rows)
+        add_rows_to_sums(sums, locate_rows(indices, rows.device), rows)
     return sums
 
 
-def add_rows_to_sums(sums: RunningSums, indices: Tensor, rows: Tensor) -> None:
+def add_rows_to_sums(sums: RunningSums, places: Places, rows: Tensor) -> None:
     """Add n rows, such as client updates, to weighted sums in place, and record their L2 norms.
 
-    `indices` [n] are the positions of `rows` [n, ...] among all rows, and select their weights.
+    `places` are the positions of `rows` [n, ...] among all rows, and select their weights.
     """
-    sums.add(indices, rows, l2_norm(rows.reshape(len(rows), -1).to(sums.lengths.dtype)))
+    sums.add(places, rows, l2_norm(rows.reshape(len(rows), -1).to(sums.lengths.dtype)))
 
 
 class RowReorderBuffer:
@@ -109,10 +156,13 @@ class RowReorderBuffer:
     ) -> Iterator[tuple[RowIndices, Tree]]:
         """Add rows [n, ...], and yield (indices, rows) of the next complete blocks in order."""
         ranks = self._rank[indices]
-        if self._width == 1 == len(indices) and ranks[0] == self._next and not self._waiting:
-            # The usual case of large models, whose clients arrive one by one and in order.
-            self._next += 1
-            yield indices, rows
+        is_next = find_slice(ranks) == slice(self._next, self._next + len(ranks))
+        if self._width == 1 and is_next and not self._waiting:
+            # The usual case of large models, whose clients arrive in order.
+            for row in range(len(indices)):
+                self._next += 1
+                one = slice(row, row + 1)
+                yield indices[one], rows if len(indices) == 1 else take(rows, one)
             return
         by_rank = np.argsort(ranks)
         blocks, firsts = np.unique(ranks[by_rank] // self._width, return_index=True)
@@ -141,9 +191,17 @@ def pick_rows(rows: Tree, indices: RowIndices) -> Tree:
 
     Consecutive increasing indices give views; other indices give copies.
     """
-    if (np.diff(indices) == 1).all():
-        return take(rows, slice(int(indices[0]), int(indices[-1]) + 1))
-    return take(rows, torch.from_numpy(indices))
+    if places := find_slice(indices):
+        return take(rows, places)
+    ids = torch.from_numpy(indices)
+
+    def pick(whole: Tree) -> Tree:
+        if not isinstance(whole, Tensor) or whole.is_cpu:
+            return whole[ids]
+        # The host would wait for the copy of the indices.
+        return torch.stack([whole[index] for index in indices.tolist()])
+
+    return tree_map(pick, rows)
 
 
 @dataclass(frozen=True, eq=False)
@@ -173,7 +231,7 @@ class LazyRows:
         """Compute the selected rows."""
         if isinstance(rows, int):
             return take(self.make(self.ids[rows : rows + 1]), 0)
-        return self.make(self.ids[rows if isinstance(rows, slice) else np.asarray(rows.tolist())])
+        return self.make(self.ids[np.asarray(rows.tolist()) if isinstance(rows, Tensor) else rows])
 
 
 def materialize_rows(rows: Tree) -> Tree:

@@ -14,6 +14,14 @@ BLOCK = 1 << 20
 # Units of rounding by which two vectors of weights may differ and still be proportional.
 PROPORTIONALITY_ULPS = 8
 
+# Selects rows of a stack. A slice needs neither a copy to the device nor an indexing kernel.
+Places = slice | Tensor
+
+OTHER_WEIGHTS_MESSAGE = (
+    "the updates were added up with other weights than those that are asked for; return these"
+    " weights from the component's sum_weights"
+)
+
 
 def is_too_large_to_stack(num_rows: int, row_length: int) -> bool:
     """Return whether a matrix of this shape would have more than `MAX_STACK_ELEMENTS` elements.
@@ -44,6 +52,14 @@ def split_row_indices(num_rows: int, row_length: int) -> list[NDArray[np.int64]]
         return [indices]
     width = count_rows_per_block(row_length)
     return np.split(indices, indices[width::width])
+
+
+def write_rows(stack: Tensor, places: Places, rows: Tensor) -> None:
+    """Copy rows [n, ...] to n places of a stack [S, ...]."""
+    if isinstance(places, slice):
+        stack[places] = rows
+    else:
+        stack.index_copy_(0, places, rows)
 
 
 def drop_proportional_weights(
@@ -93,6 +109,8 @@ class RunningSums:
         self.lengths = torch.zeros_like(weights[0])
         self.read_indices: set[int] = set()
         self._added = torch.zeros_like(weights[0], dtype=torch.bool)
+        # Rows that `_added` does not show yet; only `reweigh` needs that mask.
+        self._unmarked: list[Places] = []
         self._totals: list[Tensor] = []
         self._dtype = weights[0].dtype
         # By the index of a sum, the function that adds the rows of other processes to it.
@@ -104,27 +122,28 @@ class RunningSums:
         """Return S, the number of rows."""
         return len(self.lengths)
 
-    def add(self, places: Tensor, rows: Tensor, lengths: Tensor) -> None:
-        """Add rows [n, ...], given their indices in the stack, [n], and their norms, [n]."""
+    def add(self, places: Places, rows: Tensor, lengths: Tensor) -> None:
+        """Add rows [n, ...], given their places in the stack and their norms, [n]."""
         # Sums of float16 would overflow.
         wide = torch.promote_types(rows.dtype, torch.float32)
         if not self._totals:
             self._dtype = rows.dtype
-            self._totals = [
-                rows.new_zeros(rows.shape[1:], dtype=wide) for _ in self._relative_weights
-            ]
-        self.lengths.index_copy_(0, places, lengths)
-        self._added.index_fill_(0, places, True)
+            self._totals = self._create_totals(rows[0], wide)
+        write_rows(self.lengths, places, lengths)
+        self._unmarked.append(places)
         for total, shares in zip(self._totals, self._relative_weights, strict=True):
             if len(rows) == 1:
                 total.addcmul_(rows[0], shares[places][0].to(wide))
             else:
-                total.add_(torch.tensordot(shares[places].to(wide), rows.to(wide), dims=1))
+                # A copy: the rounding of a product may depend on where its memory begins.
+                factors = shares[places].to(wide, copy=True)
+                total.add_(torch.tensordot(factors, rows.to(wide), dims=1))
 
     def clear(self) -> None:
         """Remove the rows that were added; the sums keep their shape."""
         for tensor in (*self._totals, self.lengths, self._added):
             tensor.zero_()
+        self._unmarked.clear()
 
     def start_all_reduce(
         self,
@@ -163,6 +182,8 @@ class RunningSums:
             ValueError: The weights of the rows that were already added have changed by more than a
                 common factor.
         """
+        while self._unmarked:
+            self._added[self._unmarked.pop()] = True
         before = self._relative_weights
         self._relative_weights = [_normalize_by_max(one) for one in weights]
         for total, old, new in zip(self._totals, before, self._relative_weights, strict=True):
@@ -190,11 +211,8 @@ class RunningSums:
                 self.read_indices.add(index)
                 if (add_up := self._pending.pop(index, None)) is not None:
                     total = self._totals[index] = add_up(total)
-                return (total * _compute_max_abs_or_one(weights).to(total.dtype)).to(self._dtype)
-        raise ValueError(
-            "the updates were added up with other weights than those that are asked for; return"
-            " these weights from the component's sum_weights"
-        )
+                return self._rescale(total, weights)
+        raise ValueError(OTHER_WEIGHTS_MESSAGE)
 
     def mean(self, dim: int) -> Tensor:
         """Return the mean of the rows; `dim` is 0."""
@@ -204,6 +222,40 @@ class RunningSums:
     def _has_weights(self, index: int, weights: Tensor) -> bool:
         """Return whether the sum with this index has a multiple of these weights."""
         return are_proportional(weights, self._relative_weights[index])
+
+    def _create_totals(self, row: Tensor, dtype: torch.dtype) -> list[Tensor]:
+        """Return zeros in the shape of `row` for each vector of weights."""
+        return [row.new_zeros(row.shape, dtype=dtype) for _ in self._relative_weights]
+
+    def _rescale(self, total: Tensor, weights: Tensor) -> Tensor:
+        """Turn a sum with relative weights into the sum with `weights`, their multiple."""
+        return (total * _compute_max_abs_or_one(weights).to(total.dtype)).to(self._dtype)
+
+
+class DeviceSums(RunningSums):
+    """Running sums of one process, in which the GPU finds the sum that has the requested weights.
+
+    So the host does not wait for a comparison, and `weighted` cannot raise an error. The caller
+    must read `found` before it uses any result.
+
+    Attributes:
+        found: For each call of `weighted`, whether a sum had its weights, [].
+    """
+
+    def __init__(self, weights: Sequence[Tensor]) -> None:
+        super().__init__(weights)
+        self.found: list[Tensor] = []
+
+    def weighted(self, weights: Tensor) -> Tensor:
+        matches = _match_weights(weights, torch.stack(self._relative_weights))
+        is_found, first = matches.max(0, keepdim=True)
+        self.found.append(is_found[0])
+        totals = self._stack if len(self._stack) == 1 else self._stack.index_select(0, first)
+        return self._rescale(totals[0], weights)
+
+    def _create_totals(self, row: Tensor, dtype: torch.dtype) -> list[Tensor]:
+        self._stack = row.new_zeros((len(self._relative_weights), *row.shape), dtype=dtype)
+        return [*self._stack]
 
 
 # A stack [S, ...], or what stands for it.
@@ -223,7 +275,11 @@ def _normalize_by_max(weights: Tensor) -> Tensor:
 
 def are_proportional(a: Tensor, b: Tensor) -> bool:
     """Return whether two weight vectors are equal up to a positive factor and rounding."""
-    allowed = PROPORTIONALITY_ULPS * torch.finfo(a.dtype).eps
-    return torch.allclose(
-        _normalize_by_max(a), _normalize_by_max(b).to(a.dtype), allowed, 0, equal_nan=True
-    )
+    return bool(_match_weights(a, _normalize_by_max(b)))
+
+
+def _match_weights(weights: Tensor, relative: Tensor) -> Tensor:
+    """Return a mask [...] of the vectors [..., S] of maximum 1 that `weights` is a multiple of."""
+    allowed = PROPORTIONALITY_ULPS * torch.finfo(weights.dtype).eps
+    expected = relative.to(weights.dtype)
+    return torch.isclose(_normalize_by_max(weights), expected, allowed, 0, equal_nan=True).all(-1)

@@ -1,4 +1,4 @@
-"""Copy tensors from the host to a GPU, without waiting for the GPU.
+"""Copy tensors to a GPU without waiting for it, and back to the host with a single wait.
 
 A plain `.to(device)` waits until the GPU has finished all queued work, so the host could not
 prepare one client while another trains.
@@ -46,6 +46,21 @@ def copy_to_device(tree: Tree, device: torch.device) -> Tree:
     return unflatten_like(
         tree, (next(copies).expand_as(one) if one.is_cpu else one for one in leaves(tree))
     )
+
+
+def copy_to_host(tree: Tree) -> Tree:
+    """Return a tree with its small tensors on the host, after one wait for their device."""
+    sources = [tensor for tensor in leaves(tree) if not tensor.is_cpu]
+    if not sources:
+        return tree
+    # A view as bytes needs a last axis of stride 1.
+    parts = [source.detach().unsqueeze(-1).view(torch.uint8).flatten() for source in sources]
+    copies = iter(torch.cat(parts).cpu().split([source.nbytes for source in sources]))
+
+    def restore(one: Tensor) -> Tensor:
+        return one if one.is_cpu else next(copies).clone().view(one.dtype).view(one.shape)
+
+    return tree_map(restore, tree)
 
 
 def _drop_expanded_axes(tensor: Tensor) -> Tensor:

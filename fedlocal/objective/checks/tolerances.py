@@ -125,6 +125,14 @@ def are_close(a: Tensor, b: Tensor, epsilon: float = 0.0) -> bool:
     return bool(((a - b).abs() <= allowed).all())
 
 
+def queue_closeness_test(a: Tensor, b: Tensor) -> Tensor:
+    """Return `are_close(a, b)` as a flag [] on the device, for which the host need not wait."""
+    if a.shape != b.shape or a.dtype != b.dtype or not (b.is_floating_point() and b.numel()):
+        return b.new_full((), are_close(a, b), dtype=torch.bool)
+    scale = b.abs().max()
+    return ((a - b).abs() <= torch.finfo(b.dtype).eps ** 0.5 * scale).all() | ~scale.isfinite()
+
+
 def are_within_rounding(
     actual: Iterable[Tensor], expected: Iterable[Tensor], recompute: Callable[[], object]
 ) -> bool:

@@ -178,10 +178,16 @@ def convert_targets_to_labels(output: Tensor, targets: Tensor, rule: PredictionR
 def count_correct(output: Tensor, targets: Tensor, rule: PredictionRule) -> AccuracyCounts:
     """Return the number of correct predictions, and the number of targets that are not ignored."""
     labels = convert_targets_to_labels(output, targets, rule)
+    right, counted = sum_correct(output, labels, rule)
+    is_known = are_predictions_valid(output, labels, rule)
+    return AccuracyCounts(int(right) if is_known else nan, int(counted))
+
+
+def sum_correct(output: Tensor, labels: Tensor, rule: PredictionRule) -> tuple[Tensor, Tensor]:
+    """Return the numbers of `count_correct` on the device, assuming valid predictions, each []."""
     counted = compute_valid_label_mask(labels, rule)
     correct = (predict_classes(output, labels, rule) == labels) & counted
-    is_known = are_predictions_valid(output, labels, rule)
-    return AccuracyCounts(int(correct.sum()) if is_known else nan, int(counted.sum()))
+    return correct.sum(), counted.sum()
 
 
 def are_predictions_valid(output: Tensor, targets: Tensor, rule: PredictionRule | None) -> bool:
@@ -199,14 +205,18 @@ def are_predictions_valid(output: Tensor, targets: Tensor, rule: PredictionRule 
     """
     if rule is None:
         return not bool(output.isnan().any())
-    if rule.axis is None:
-        missing = output.isnan().reshape(targets.shape)
-    else:
-        missing = ~output.amax(rule.axis).isfinite()
+    missing = find_missing_predictions(output, targets, rule)
     if not missing.any():
         return True
     labels = convert_targets_to_labels(output, targets, rule)
     return not bool((missing & compute_valid_label_mask(labels, rule)).any())
+
+
+def find_missing_predictions(output: Tensor, targets: Tensor, rule: PredictionRule) -> Tensor:
+    """Return a mask of the targets, also ignored ones, for which the output predicts no class."""
+    if rule.axis is None:
+        return output.isnan().reshape(targets.shape)
+    return ~output.amax(rule.axis).isfinite()
 
 
 def predict_classes(output: Tensor, labels: Tensor, rule: PredictionRule) -> Tensor:

@@ -84,7 +84,7 @@ class ClientTable:
         """True if the clients are stateless."""
         return next(leaves(self.fresh), None) is None
 
-    @property
+    @cached_property
     def state_nbytes(self) -> int:
         """Bytes of one client's state."""
         return sum(tensor.nbytes for tensor in leaves(self.fresh))
@@ -106,6 +106,9 @@ class ClientTable:
             return self.fresh
         block = self.block[ids]
         row = self.row[ids]
+        if len(ids) == 1 and (source := self._get_block(int(block[0]))).size == 1:
+            # The usual case of large states.
+            return self._move_to_device(source.states)
         used_blocks, source_indices = np.unique(block, return_inverse=True)
         sources = [self._get_block(number) for number in used_blocks.tolist()]
         if len(sources) == 1 and np.array_equal(row, np.arange(sources[0].size)):
@@ -324,13 +327,15 @@ class TableWriter:
 
     def put(self, ids: IntArray, states: Tree) -> None:
         """Store the new states of these clients, every tensor [n, ...]."""
+        if self._table.is_empty:
+            return
         if self.uses_pool:
             for index in range(len(ids)):
                 row = slice(index, index + 1)
                 self._pending_blocks.append(
                     (ids[row], tree_map(self._pool.ensure_pooled, take(states, row)))
                 )
-        elif not self._table.is_empty:
+        else:
             self._pending_blocks.append((ids, states))
         self._num_pending += len(ids)
         pending_bytes = self._num_pending * self._table.state_nbytes

@@ -54,6 +54,7 @@ from fedlocal.utils.machine.buffer_pool import remap_if_all_zero
 from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.rows import LazyRows, assemble_rows
 from fedlocal.vectors.running_sums import is_too_large_to_stack, split_row_indices
+from fedlocal.vectors.transfers import copy_to_device
 from fedlocal.vectors.trees import Tree, expand, is_absent, leaves, stack, take, tree_map
 
 ALL = slice(None)
@@ -117,7 +118,7 @@ class InProcessPopulation:
             parts = ((rows, group.compute_models()) for rows, group in groups)
             return assemble_rows(parts, len(everyone))
         # Clients that evaluate the broadcast need no state.
-        ids = torch.from_numpy(everyone).to(sim.start.device)
+        ids = torch.arange(len(everyone), device=sim.start.device)
         return select_global_models(state.server.anchor, ids)
 
     def collect_personal_parts(self, sim: Simulation, state: RunState) -> Tree:
@@ -171,7 +172,7 @@ def build_broadcast_receivers(
     states are loaded only when needed.
     """
     server = state.server
-    rows = torch.from_numpy(plan.members).to(sim.start.device)
+    rows = copy_to_device(torch.from_numpy(plan.members), sim.start.device)
     broadcast = Broadcast(server.anchor, server.inner, server.correction, server.buffers)
     take_states = partial(state.clients.take, plan.members)
     return BroadcastReceivers(sim, plan, take_states, broadcast, rows)

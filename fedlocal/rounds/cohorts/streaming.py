@@ -11,6 +11,7 @@ were held.
 
 from collections.abc import Callable
 from contextlib import closing, nullcontext
+from operator import is_
 from typing import cast
 
 import numpy as np
@@ -50,13 +51,22 @@ from fedlocal.slots.mixing.private import clip_rows
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.machine.buffer_pool import BufferPool
 from fedlocal.vectors.lengths import l2_norm
-from fedlocal.vectors.rows import LazyRows, RowReorderBuffer, StackBuilder, add_rows_to_sums
+from fedlocal.vectors.rows import (
+    LazyRows,
+    RowLocator,
+    RowReorderBuffer,
+    StackBuilder,
+    add_rows_to_sums,
+)
 from fedlocal.vectors.running_sums import (
+    DeviceSums,
     RunningSums,
     count_rows_per_block,
     drop_proportional_weights,
     is_too_large_to_stack,
+    write_rows,
 )
+from fedlocal.vectors.transfers import copy_to_device
 from fedlocal.vectors.trees import Tree, is_absent, is_present, leaves, take, tree_map
 
 
@@ -82,7 +92,7 @@ def train_streamed(
     cohort = build_broadcast_receivers(sim, state, plan)
     is_summed = not sim.once(list_individual_update_readers)
     sums = UploadSums(sim, state, plan, members, cohort.choice) if is_summed else None
-    stack = StackBuilder(len(members))
+    stack = StackBuilder(len(members), argsort_by_most_steps(plan.steps))
     work = build_cohort_work(
         sim, plan, lazy_noise=True, consumed_batches=get_consumed_batch_counts(sim, state, members)
     )
@@ -127,6 +137,7 @@ def train_groups(
         return states._replace(uplink=early_messages.take(indices))
 
     states = LazyRows(np.arange(len(members)), take_states)
+    trims_heap = sim.start.is_cpu and not sim.once(list_individual_update_readers)
     with (
         # A state that is computed in a buffer of the pool is stored without a copy.
         pool.activate() if writer.uses_pool else nullcontext(),
@@ -138,7 +149,7 @@ def train_groups(
             trained_bytes = len(group.rows) * sim.start.nbytes
             # Free it before the next group trains.
             del group
-            if not sim.once(list_individual_update_readers):
+            if trims_heap:
                 pool.trim_heap(trained_bytes)
     return writer.flush()
 
@@ -220,13 +231,16 @@ class UploadSums:
         info = build_round_info(sim, state, plan, members, choice, lazy_models=True)
         self._info = info._replace(choices=choice)
         self._clip_norm = get_clipping_norm(sim.strategy, state.server)
-        self._clients = torch.as_tensor(members, device=sim.start.device)
+        self._clients = copy_to_device(torch.from_numpy(members), sim.start.device)
         self._nbytes = np.zeros(len(members), dtype=np.int64)
         self._finite = torch.ones_like(self._clients, dtype=torch.bool)
         self._local_indices = np.arange(len(members)) if places is None else places
         order = argsort_by_most_steps(plan.steps_of(members)[self._local_indices])
         self._blocks = RowReorderBuffer(order, count_rows_per_block(len(sim.start)))
+        self._locator = RowLocator(self._local_indices[order])
         self._separates_messages = separates_messages
+        # Ranks compare weights on the host, since they send only the sums that are read.
+        self._compares_on_host = sim.start.is_cpu or places is not None
         # The weights [S] of each sum; empty before the first upload.
         self._weights: list[Tensor] = []
         # A `RunningSums` for the decoded messages, and one for each reported vector.
@@ -248,7 +262,7 @@ class UploadSums:
         # The guard and adaptive clipping read the norms from before the clipping.
         norms = l2_norm(changes.to(self._sim.start.dtype))
         terms = changes if self._clip_norm is None else clip_rows(changes, norms, self._clip_norm)
-        self._changes.add(torch.from_numpy(places).to(self._clients.device), terms, norms)
+        self._changes.add(self._locator.locate(places, norms.device), terms, norms)
 
     def start_all_reduce(
         self, ranks: Ranks, shares: list[IntArray], previous: PreviousSums
@@ -319,30 +333,30 @@ class UploadSums:
 
     def _add_block(self, indices: IntArray, uploads: Upload, noise: Tensor) -> None:
         """Add a block of uploads to the sums, and record their sizes and scalar values."""
-        ids = torch.from_numpy(indices).to(self._clients.device)
+        places = self._locator.locate(indices, self._clients.device)
         count = len(self._clients)
         self._nbytes[indices] = self._sim.messages.count_upload_bytes(uploads)
         reports = uploads.inner, uploads.correction, uploads.buffers
         scalars = uploads._replace(message=(), inner=(), correction=(), buffers=())
         # The first member's numbers stand in for those that have not arrived.
         self._scalars = self._scalars or tree_map(lambda t: t[0].repeat(count), scalars)
-        tree_map(lambda whole, part: whole.index_copy_(0, ids, part), self._scalars, scalars)
+        tree_map(lambda whole, part: write_rows(whole, places, part), self._scalars, scalars)
         changes_weights = _has_target_counts_or_start_loss(scalars)
         if changes_weights or reports != ((), (), ()):
-            self._finite.index_copy_(0, ids, has_finite_auxiliary_values(uploads))
+            write_rows(self._finite, places, has_finite_auxiliary_values(uploads))
         if changes_weights:
             self._reweigh()
         if is_absent(self._reports):
             self._reports = tree_map(lambda _: self._create_sums(), reports)
-        tree_map(lambda sums, rows: add_rows_to_sums(sums, ids, rows), self._reports, reports)
+        tree_map(lambda sums, rows: add_rows_to_sums(sums, places, rows), self._reports, reports)
         if not self._separates_messages:
             self.add_messages(indices, uploads.message, noise)
 
     def _create_sums(self) -> RunningSums:
         self._weights = self._weights or drop_proportional_weights(
-            self._compute_weights(self._info)
+            self._compute_weights(self._info), None if self._compares_on_host else is_
         )
-        return RunningSums(self._weights)
+        return (RunningSums if self._compares_on_host else DeviceSums)(self._weights)
 
     def _reweigh(self) -> None:
         """Update the weights with the targets and losses that were reported so far."""

@@ -29,7 +29,11 @@ from fedlocal.data.lazy.sources import (
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
 from fedlocal.objective.checks.rowwise_check import ROWWISE_SUBJECT, SMALL_BATCH, restore_batch_axis
-from fedlocal.objective.checks.tolerances import are_close, are_within_rounding
+from fedlocal.objective.checks.tolerances import (
+    are_close,
+    are_within_rounding,
+    queue_closeness_test,
+)
 from fedlocal.objective.criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.forward import Task
@@ -64,6 +68,7 @@ def compute_model_outputs(
     inputs: Tensor,
     batch_size: int,
     seed: int = 0,
+    assumptions: list[Tensor] | None = None,
 ) -> Tensor:
     """Compute the model's outputs on all inputs, [n, ...], in batches of at most `batch_size`.
 
@@ -73,9 +78,15 @@ def compute_model_outputs(
 
     There are two exceptions to `batch_size`: inputs from a `DataLoader` keep the loader's batches,
     and a model whose outputs depend on the rest of their batch gets all inputs at once.
+
+    With a list of `assumptions`, the host does not wait for a GPU to test the parameters and the
+    effect of batching. The tests' flags [] are appended, and the result holds only if all are true.
     """
     key = create_evaluation_rng_key(objective, seed, x)
-    if not all(bool(t.isfinite().all()) for t in leaves((x, other_parts.personal))):
+    are_finite = [t.isfinite().all() for t in leaves((x, other_parts.personal))]
+    if assumptions is not None:
+        assumptions += are_finite
+    elif not all(are_finite):
         sample_output = _compute_batch_output(objective, x, other_parts, inputs[:2], key)
         return sample_output.new_full((len(inputs), *sample_output.shape[1:]), nan)
     forward = partial(_compute_batch_output, objective, x, other_parts, key=key)
@@ -92,7 +103,7 @@ def compute_model_outputs(
         joined = _try_channels_last(objective, x, other_parts, inputs, batch_size, forward)
     if objective.separable and joined is None:
         joined = _try_compute_in_batches(
-            lambda parts: [*map(forward, parts)], forward, inputs, batch_size
+            lambda parts: [*map(forward, parts)], forward, inputs, batch_size, assumptions
         )
     if joined is not None:
         return joined
@@ -151,11 +162,13 @@ def _try_compute_in_batches(
     compute_reference: Callable[[Tensor], Tensor],
     inputs: Tensor,
     batch_size: int,
+    assumptions: list[Tensor] | None = None,
 ) -> Tensor | None:
     """Compute a model's outputs in batches; None if one batch is enough, or batching changes them.
 
     `compute_batches` returns the outputs of a list of batches. `compute_reference` returns the
-    output of one batch, against which the first examples of `inputs` [n, ...] are checked.
+    output of one batch, against which the first examples of `inputs` [n, ...] are checked. For
+    `assumptions` see `compute_model_outputs`.
     """
     if len(inputs) <= batch_size:
         return None
@@ -171,7 +184,9 @@ def _try_compute_in_batches(
             raise
         log_warning_once(log, f"not enough memory: skipped the check {ROWWISE_SUBJECT}")
         return torch.cat(batch_outputs)
-    if not are_close(reference[:count], batch_outputs[0][:count]):
+    if assumptions is not None:
+        assumptions.append(queue_closeness_test(reference[:count], batch_outputs[0][:count]))
+    elif not are_close(reference[:count], batch_outputs[0][:count]):
         # A GPU may use TF32 for batches of one size and not for those of another.
         with use_full_precision():
             first = compute_batches([inputs[:batch_size]])[0]
@@ -220,7 +235,7 @@ class _ViewAsReshapeMode(TorchFunctionMode):
 def create_evaluation_rng_key(objective: Objective, seed: int, like: Tensor) -> Tree:
     """Return `seed` as a tensor on the device of `like`; () if eval mode is deterministic."""
     _, is_random_in_eval = objective.random
-    return torch.tensor(seed, device=like.device) if is_random_in_eval else ()
+    return like.new_full((), seed, dtype=torch.int64) if is_random_in_eval else ()
 
 
 def compute_max_batch_size(logits_per_example: int) -> int:

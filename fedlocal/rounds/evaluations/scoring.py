@@ -3,9 +3,11 @@
 from array import array
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from math import exp, inf, isnan, nan
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import numpy as np
 import torch
@@ -18,10 +20,20 @@ from fedlocal.objective import Objective
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metrics import R2, Evaluated
 from fedlocal.objective.precision import call_in_at_least_float32
-from fedlocal.objective.scoring.decision import AccuracyCounts, count_correct
+from fedlocal.objective.scoring.decision import (
+    AccuracyCounts,
+    convert_targets_to_labels,
+    count_correct,
+    find_missing_predictions,
+    sum_correct,
+)
 from fedlocal.objective.scoring.inference import prepare_outputs_for_metrics
 from fedlocal.objective.scoring.metric_counts import MetricCounts
-from fedlocal.objective.steps.target_weights import compute_target_weights, is_mean_over_tokens
+from fedlocal.objective.steps.target_weights import (
+    compute_target_weights,
+    is_mean_over_tokens,
+    is_standard_cross_entropy,
+)
 from fedlocal.rounds.evaluations.extra_metrics import (
     NO_METRICS,
     CustomMetrics,
@@ -40,6 +52,10 @@ from fedlocal.utils.arrays import Rows
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.machine.device import to_float64
 from fedlocal.vectors.rng import Purpose, create_generator
+from fedlocal.vectors.transfers import copy_to_host
+
+# Objectives whose tests are awaited, so that they do not compute every evaluation twice.
+_has_failed_assumption = WeakSet[Objective]()
 
 
 @dataclass(frozen=True)
@@ -175,10 +191,58 @@ def score_model(
     if accumulated:
         scores, _ = accumulated
         return scores
-    output = compute_model_outputs(objective, x, parts, examples.x, batch_size, seed)
-    evaluated = build_metric_inputs(objective, output, examples.y)
-    scores, _ = score_outputs(objective, evaluated, metrics, error_label=place, seed=seed)
-    return add_r2(scores, evaluated)
+    evaluated, scores, _ = _run_and_score(objective, x, parts, examples, batch_size, seed)
+    return add_r2(scores | metrics.compute(evaluated, place), evaluated)
+
+
+def _run_and_score(
+    objective: Objective,
+    x: Tensor,
+    parts: LocalParts,
+    examples: Examples,
+    batch_size: int,
+    seed: int,
+) -> tuple[Evaluated, Scores, AccuracyCounts]:
+    """Return a model's outputs on the examples, its loss and accuracy, and the accuracy's counts.
+
+    On a GPU the host assumes that all tests of the model and its outputs pass, and then reads their
+    flags together with the scores. After a failed test it starts again, and awaits each test.
+    """
+    compute_outputs = partial(
+        compute_model_outputs, objective, x, parts, examples.x, batch_size, seed
+    )
+    if not x.is_cpu and objective not in _has_failed_assumption:
+        assumptions = list[Tensor]()
+        evaluated = build_metric_inputs(objective, compute_outputs(assumptions), examples.y)
+        if scored := _score_if_assumptions_hold(objective, evaluated, assumptions, seed):
+            return evaluated, *scored
+        _has_failed_assumption.add(objective)
+        del evaluated
+    evaluated = build_metric_inputs(objective, compute_outputs(), examples.y)
+    return evaluated, *score_outputs(objective, evaluated, NO_METRICS, "", seed)
+
+
+def _score_if_assumptions_hold(
+    objective: Objective, evaluated: Evaluated, assumptions: list[Tensor], seed: int
+) -> tuple[Scores, AccuracyCounts] | None:
+    """Return the loss, the accuracy and its counts; None if a flag of `assumptions` is false."""
+    output, targets, rule, _ = evaluated
+    if rule is None or not is_standard_cross_entropy(objective.loss):
+        # Another loss must not get invalid outputs: NaN in `BCELoss` is fatal on a GPU.
+        is_valid = all(copy_to_host(tuple(assumptions)))
+        return score_outputs(objective, evaluated, NO_METRICS, "", seed) if is_valid else None
+    sums = sum_correct(output, convert_targets_to_labels(output, targets, rule), rule)
+    loss = call_in_at_least_float32(objective.loss, output, targets.clone())
+    is_missing = find_missing_predictions(output, targets, rule).any()
+    flags, is_missing, (right, counted), loss = copy_to_host(
+        (tuple(assumptions), is_missing, sums, loss)
+    )
+    if not all(flags):
+        return None
+    if is_missing:
+        return score_outputs(objective, evaluated, NO_METRICS, "", seed)
+    count = AccuracyCounts(int(right), int(counted))
+    return _build_scores(float(loss), count, has_classes=True), count
 
 
 def try_score_in_chunks(
@@ -215,11 +279,10 @@ def try_score_in_chunks(
     def score_part(group: Examples, rows: slice) -> ChunkScores:
         # Each part draws other random numbers.
         part_seed = seed + (rows.start or 0)
-        output = compute_model_outputs(objective, x, parts, group.x[rows], batch_size, part_seed)
-        evaluated = build_metric_inputs(objective, output, group.y[rows])
+        part = Examples(group.x[rows], group.y[rows])
+        evaluated, values, count = _run_and_score(objective, x, parts, part, batch_size, part_seed)
         if metrics.metrics:
             counts.add(evaluated)
-        values, count = score_outputs(objective, evaluated, NO_METRICS, "", part_seed)
         return ChunkScores(values, count, sum_target_weights(objective.loss, evaluated.targets))
 
     values, count = combine_chunk_scores(
@@ -375,10 +438,14 @@ def score_predictions(
     loss = nan
     if evaluated.is_defined:
         loss = float(call_in_at_least_float32(criterion, output, targets.clone()))
-    ignores_all_targets = rule is not None and count.counted == 0 and isnan(loss)
-    values = {
+    values = _build_scores(loss, count, has_classes=rule is not None)
+    return values | metrics.compute(evaluated, error_label), count
+
+
+def _build_scores(loss: float, count: AccuracyCounts, has_classes: bool) -> Scores:
+    """Return the loss and the accuracy by name; each is None if it ignores every target."""
+    ignores_all_targets = has_classes and count.counted == 0 and isnan(loss)
+    return {
         "loss": None if ignores_all_targets else loss,
         "accuracy": count.right / count.counted if count.counted else None,
-        **metrics.compute(evaluated, error_label),
     }
-    return values, count

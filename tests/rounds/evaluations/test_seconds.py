@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy
 import fedlocal
 from fedlocal import Evaluate
 from fedlocal.report.show import format_time_spent
-from fedlocal.rounds import asynchronous, single_round, synchronous
+from fedlocal.rounds import asynchronous, metrics, single_round, stopwatch
 from fedlocal.rounds.cohorts import population
 from fedlocal.rounds.metrics import is_evaluation_due
 from fedlocal.rounds.progress import Progress
@@ -35,7 +35,7 @@ def simulate(strategy=None, **given):
 def test_seconds_are_those_of_what_takes_them(strategy, monkeypatch):
     """On a clock that stands still but for one second in each call of a metric or a loss."""
     now = [0.0]
-    for module in (device, single_round, synchronous, asynchronous):
+    for module in (device, single_round, stopwatch, metrics, asynchronous):
         monkeypatch.setattr(module, "perf_counter", lambda: now[0])
 
     def metric(outputs, targets):
