@@ -34,6 +34,7 @@ from fedlocal.slots.period import Epochs
 from fedlocal.utils.arrays import IntArray, Rows
 from fedlocal.utils.checks import MethodError
 from fedlocal.vectors.rng import Purpose, create_generator
+from fedlocal.vectors.transfers import copy_to_device
 
 # Offset in the random stream, in blocks, between successive calls of `client.batches()`.
 _BATCHES_RNG_STRIDE = 1 << 40
@@ -311,7 +312,7 @@ class BatchDrawer:
                     rng = self._create_rng(Purpose.AUGMENTATION, skip)
                     height, width = images.shape[-2:]
                     drawn = data.augment.draw(rng, len(rows), rows.shape[1], (height, width))
-                    draws = torch.tensor(drawn, device=images.device)
+                    draws = copy_to_device(torch.tensor(drawn, device="cpu"), images.device)
                 batch_draws = draws[step, : ends[step]]
                 batch = augment_batch(data.augment, data.dense, images, targets, batch_draws)
             self.random_steps += 1

@@ -14,7 +14,14 @@ from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.model_watch import ClientModelWatch, LostModelStateWatch
 from fedlocal.methods.optimizers import ClientOptimizer, RoundSteps, StepSchedule, apply_lr_schedule
-from fedlocal.methods.packing import Packed, pack, unpack, unpack_read_only, unpack_view
+from fedlocal.methods.packing import (
+    Packed,
+    pack,
+    read_numbers,
+    unpack,
+    unpack_read_only,
+    unpack_view,
+)
 from fedlocal.methods.participants import Client, get_logged_metrics
 from fedlocal.methods.protocol import TAKEN_BATCHES, UNCOUNTED_STEPS
 from fedlocal.methods.protocol_use import TrainHookMisuseWatch
@@ -157,6 +164,8 @@ class ClientRunner:
             logs |= _build_batch_count_log_entry(
                 drawer, position, has_uncounted_steps=UNCOUNTED_STEPS in logs
             )
+            if not self._is_local:
+                logs = read_numbers(logs)
 
             # Store the client's state for its next round.
             model.zero_grad()

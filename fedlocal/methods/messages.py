@@ -4,8 +4,9 @@ import json
 from collections.abc import Iterator, Mapping
 from copy import copy
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, reduce
 from math import isfinite
+from operator import and_
 from typing import Any, Self
 
 import numpy as np
@@ -16,11 +17,11 @@ from fedlocal.methods.packing import (
     Constants,
     Flag,
     Packed,
-    are_all_finite,
     convert_to_python_bools,
     copy_tensor,
     is_dense,
     is_identical_tensor,
+    list_finite_flags,
 )
 from fedlocal.objective.network.frozen import is_quantized
 from fedlocal.rounds.messages.formats import MessageFormat, draw_compression_randomness
@@ -29,9 +30,12 @@ from fedlocal.rounds.messages.payload import unpack_checked_message
 from fedlocal.slots import Compressor
 from fedlocal.slots.compress import Identity
 from fedlocal.utils.checks import MethodError
+from fedlocal.utils.machine.device import get_gpu_memory_budget
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.trees import ParamSpec, Tree
 
+# Share of a GPU's memory that may hold equal copies of a round's messages.
+_UNSHARED_SHARE = 1 / 32
 # The names, for error messages, of the settings that need updates.
 _SETTINGS = "uplink= and attacks on updates"
 
@@ -71,25 +75,33 @@ def count_message_bytes(message: Packed, dtype: torch.dtype) -> int:
     return OVERHEAD + sum(leaf_sizes) + sum(tensor_sizes)
 
 
-def is_finite(message: Packed) -> bool:
+def is_finite(message: Packed) -> Flag:
     """Return whether a message has neither NaN nor an infinite number."""
     values = _list_plain_values(json.loads(message.structure))
     numbers = (value for value in values if isinstance(value, float))
-    return all(map(isfinite, numbers)) and are_all_finite(message.tensors)
+    return all(map(isfinite, numbers)) and reduce(and_, list_finite_flags(message.tensors), True)
 
 
 class Outbox:
     """Copies the server's messages to the clients in a round, sharing the copies of equal tensors.
 
-    A model that is broadcast to many clients is thus held in memory only once.
+    A model that is broadcast to many clients is thus held in memory only once. On a GPU the host
+    must wait for a comparison, so there messages are compared only once they fill `_UNSHARED_SHARE`
+    of the memory.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, device: torch.device) -> None:
+        self._spare_bytes = (
+            0 if device.type == "cpu" else _UNSHARED_SHARE * get_gpu_memory_budget(device)
+        )
         self._latest_copies: dict[tuple[int, torch.Size], Tensor] = {}
 
     def copy_message(self, message: Packed) -> Packed:
         """Return a copy of a message; tensors equal to the previous message's reuse its copies."""
         tensors = {(position, one.shape): one for position, one in enumerate(message.tensors)}
+        self._spare_bytes -= sum(one.nbytes for one in message.tensors)
+        if self._spare_bytes > 0:
+            self._latest_copies.clear()
         repeated = convert_to_python_bools(
             _equals_previous_tensor(t, self._latest_copies.get(key)) for key, t in tensors.items()
         )

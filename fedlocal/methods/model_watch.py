@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.packing import (
+    Number,
     Packed,
     are_equal,
     convert_to_python_bools,
@@ -41,12 +42,15 @@ class ClientModelWatch:
             one for name, one in named if name in sim.constants or not one.requires_grad
         ]
 
-    def report(self) -> dict[str, float]:
-        """Return a log entry for `UPDATED_STATISTICS` and `UNFROZE_PARAMETERS`, if each applies."""
-        logs = dict[str, float]()
+    def report(self) -> dict[str, Number]:
+        """Return log entries for `UPDATED_STATISTICS` and `UNFROZE_PARAMETERS`; 1 if they apply."""
+        logs = dict[str, Number]()
         before = self._statistics
-        if len(before) and not are_equal(_concatenate_norm_running_means(self._model), before):
-            logs[UPDATED_STATISTICS] = 1.0
+        is_same = not len(before) or is_identical_tensor(
+            _concatenate_norm_running_means(self._model), before
+        )
+        if is_same is not True:
+            logs[UPDATED_STATISTICS] = ~is_same if isinstance(is_same, Tensor) else 1.0
         if any(one.requires_grad or one.grad is not None for one in self._frozen):
             logs[UNFROZE_PARAMETERS] = 1.0
         return logs

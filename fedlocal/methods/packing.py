@@ -22,6 +22,7 @@ from fedlocal.migrations import upgrade
 from fedlocal.migrations.states import parse_method_state
 from fedlocal.utils.checks import MethodError
 from fedlocal.utils.tuple_names import find_tuple_class, format_tuple_name
+from fedlocal.vectors.transfers import copy_to_host
 
 # The types that JSON stores as they are.
 PRIMITIVE_TYPES = (type(None), bool, int, float, str)
@@ -39,6 +40,8 @@ _NAMED_TUPLES = WeakValueDictionary[str, type]()
 # A boolean result. On a GPU it is a scalar tensor that the host has not read yet, so that many
 # comparisons need only one synchronization.
 Flag = bool | Tensor
+# A number, which may likewise be a scalar tensor on a GPU.
+Number = float | Tensor
 
 
 class Packed(NamedTuple):
@@ -351,6 +354,13 @@ def convert_to_python_bools(flags: Iterable[Flag]) -> list[bool]:
     return [next(values) if isinstance(flag, Tensor) else flag for flag in flags]
 
 
+def read_numbers[Key](numbers: Mapping[Key, Number]) -> dict[Key, float]:
+    """Convert numbers and scalar tensors to Python floats, in one transfer to the host."""
+    unread = {key: one for key, one in numbers.items() if isinstance(one, Tensor)}
+    read = dict(zip(unread, copy_to_host(tuple(unread.values())), strict=True))
+    return {key: float(read.get(key, one)) for key, one in numbers.items()}
+
+
 def have_equal_elements(a: Tensor, b: Tensor) -> Flag:
     """Return whether two dense tensors on the same device have equal shapes and elements."""
     if a.is_cpu:
@@ -376,8 +386,20 @@ def are_equal(value: Any, tensor: Tensor | None) -> bool:
     return bool(is_identical_tensor(value, tensor))
 
 
+def overwrite_tensor(memory: Tensor, value: Tensor) -> Tensor:
+    """Give `memory` the elements of `value`, and return it."""
+    # A constant may be read-only or an expanded view. On a GPU, comparing synchronizes.
+    may_be_fixed = memory.is_cpu or memory.is_inference() or not memory.is_contiguous()
+    return memory if may_be_fixed and are_equal(value, memory) else memory.copy_(value)
+
+
 def are_all_finite(tensors: Iterable[Tensor]) -> bool:
     """Return whether all elements of the tensors are finite, with one transfer from a GPU."""
+    return all(convert_to_python_bools(list_finite_flags(tensors)))
+
+
+def list_finite_flags(tensors: Iterable[Tensor]) -> list[Flag]:
+    """Return for each floating-point or complex tensor whether all its elements are finite."""
     flags = list[Flag]()
     for tensor in tensors:
         if not (tensor.is_floating_point() or tensor.is_complex()):
@@ -388,4 +410,4 @@ def are_all_finite(tensors: Iterable[Tensor]) -> bool:
             flags.append(isfinite(tensor.sum().item()) or bool(tensor.isfinite().all()))
         else:
             flags.append(tensor.isfinite().all())
-    return all(convert_to_python_bools(flags))
+    return flags

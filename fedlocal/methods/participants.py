@@ -16,9 +16,11 @@ from fedlocal.methods.optimizers import (
     find_active_lr_schedule,
     get_active_lr_schedule,
 )
+from fedlocal.methods.packing import Number
 from fedlocal.rounds.metrics import EPSILON, LOCAL_LOSS, NON_EVALUATION_COLUMNS
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checks import MethodError
+from fedlocal.utils.machine.device import has_float64
 
 # Prefixes of the columns that evaluations fill.
 _EVALUATION_PREFIXES = ("train_loss", "test_", "validation_", "client_", "personal_")
@@ -34,16 +36,21 @@ class RoundMetricLog:
     """Collects the metric values that one client or the server logs in a round."""
 
     def __init__(self) -> None:
-        self._values: dict[str, list[float]] = {}
+        self._values: dict[str, list[Number]] = {}
 
     def add(self, values: Mapping[str, Any]) -> None:
         """Record one value for each name."""
         for name, value in values.items():
             column_values = self._values.setdefault(to_column_name(name), [])
-            column_values.append(convert_metric_to_float(name, value))
+            is_on_gpu = isinstance(value, Tensor) and value.numel() == 1 and not value.is_cpu
+            if is_on_gpu and has_float64(value.device) and not value.is_complex():
+                # A copy, since the hook may change the tensor before the host reads it.
+                column_values.append(value.detach().to(torch.float64, copy=True).view(()))
+            else:
+                column_values.append(convert_metric_to_float(name, value))
 
-    def compute_means(self) -> dict[str, float]:
-        """Return the mean of each column's values."""
+    def compute_means(self) -> dict[str, Number]:
+        """Return the mean of each column's values; `read_numbers` awaits those on a GPU."""
         return {column: sum(values) / len(values) for column, values in self._values.items()}
 
 

@@ -16,12 +16,15 @@ from fedlocal.methods.messages import Outbox, count_message_bytes, is_finite
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.model_watch import GlobalModelWatch
 from fedlocal.methods.packing import (
+    Flag,
+    Number,
     Packed,
     are_equal,
     can_pack,
     copy_tensor,
     is_dense,
     pack,
+    read_numbers,
     unpack,
     unpack_read_only,
     unpack_view,
@@ -32,6 +35,7 @@ from fedlocal.methods.protocol import (
     MEAN_LR,
     MISSING_EXAMPLES,
     TAKEN_BATCHES,
+    UPDATED_STATISTICS,
     is_model_poisoning_attack,
 )
 from fedlocal.methods.protocol_use import UnusedSettingsWatch
@@ -139,13 +143,13 @@ class ServerRunner:
 
     def compute_logs(self) -> dict[str, float]:
         """Return the metrics that the hooks have logged since `load`."""
-        return self._logs.compute_means()
+        return read_numbers(self._logs.compute_means())
 
     def broadcast(self, number: int, selected: list[int]) -> dict[int, Packed]:
         """Run the `broadcast` hook, and return the packed message for each selected client."""
         sim = self._sim
         server = self._create_server_view(number, selected)
-        outbox = Outbox()
+        outbox = Outbox(sim.device)
         messages = {}
         is_plain = self.model is None or has_default_state_handling(self.model)
         is_shared = is_plain and not overrides_hook(sim.method, "broadcast")
@@ -251,6 +255,9 @@ class Replies:
 class Inbox:
     """Streams a round's replies to the server, and records the clients' costs, logs and states.
 
+    The host does not wait for a GPU between clients, unless `guard=skip` must judge each reply. So
+    all that follows from logs and from the guard is complete only after `read_reports`.
+
     Attributes:
         sim: The run.
         watch: Checks the replies for frozen parameters.
@@ -284,6 +291,8 @@ class Inbox:
     logs: dict[int, dict[str, float]] = field(default_factory=dict)
     client_states: dict[int, Any] = field(default_factory=dict)
     non_finite_clients: list[int] = field(default_factory=list)
+    # Each client's logs, and whether its reply is finite.
+    _reports: dict[int, tuple[dict[str, Number], Flag]] = field(default_factory=dict)
 
     def receive(self, ids: list[int], updates: Iterable[Update]) -> Iterator[tuple[int, Any]]:
         """Record each update and yield (client id, reply); `guard=skip` drops non-finite ones."""
@@ -295,7 +304,6 @@ class Inbox:
         for client, reply, steps, logs, stored in self._apply_attack(ids, updates):
             self.steps[client] = steps
             self.nbytes[client] = count_message_bytes(reply, sim.like.dtype)
-            self._extract_diagnostics(client, logs)
             if link is not None and link.is_compressed:
                 # The compressed bytes have a header of their own.
                 self.nbytes[client] -= OVERHEAD
@@ -304,14 +312,33 @@ class Inbox:
                 # `sent[1]` is the reply without its trained parameters.
                 reply = link.apply_update(sent[1], self.broadcast, update)
                 reply = pack(reply, "the reply", sim.constants)
-            if sim.guard.mode != "off" and not _is_reply_finite(sim, reply, logs):
-                self.non_finite_clients.append(client)
-                if sim.guard.mode == "skip":
+            self._reports[client] = logs, sim.guard.mode == "off" or _is_reply_finite(sim, reply)
+            if sim.guard.mode == "skip":
+                self.read_reports()
+                if client in self.non_finite_clients:
                     continue
             self.watch.check_message("train", reply)
-            self.logs[client] = logs
             self.client_states[client] = stored
             yield client, unpack_reply(reply, sim.constants, sim.device)
+
+    def read_reports(self) -> None:
+        """Record the logs and the guard's verdicts of the clients so far, after a single wait."""
+        unread = dict[tuple[int, str | None], Number]()
+        for client, (logs, is_reply_finite) in self._reports.items():
+            unread[client, None] = is_reply_finite
+            unread.update(((client, name), value) for name, value in logs.items())
+        numbers = read_numbers(unread)
+        mode = self.sim.guard.mode
+        for client, (names, _) in self._reports.items():
+            logs = {name: numbers[client, name] for name in names}
+            self._extract_diagnostics(client, logs)
+            # If a client does not send its model, only its logged loss can reveal divergence.
+            is_bad = not numbers[client, None] or isnan(logs.get(LOCAL_LOSS, 0.0))
+            if is_bad and mode != "off":
+                self.non_finite_clients.append(client)
+            if not (is_bad and mode == "skip"):
+                self.logs[client] = logs
+        self._reports.clear()
 
     def _extract_diagnostics(self, client: int, logs: dict[str, float]) -> None:
         """Move the internal entries of a client's logs into the inbox, leaving only its metrics."""
@@ -319,6 +346,8 @@ class Inbox:
             self.mean_lrs[client] = logs.pop(MEAN_LR)
         self.missing_examples += logs.pop(MISSING_EXAMPLES, 0)
         self.taken_batches[client] = int(logs.pop(TAKEN_BATCHES, 0))
+        if logs.get(UPDATED_STATISTICS) == 0:
+            del logs[UPDATED_STATISTICS]
         self.shared_diagnostics &= logs.keys()
         for name in DIAGNOSTICS & logs.keys():
             self.diagnostics[name] = max(self.diagnostics.get(name, 0.0), logs.pop(name))
@@ -384,8 +413,8 @@ def _copy_reply(update: Update) -> Update:
     return update._replace(reply=update.reply._replace(tensors=tensors))
 
 
-def _is_reply_finite(sim: MethodSimulation, reply: Packed, logs: dict[str, float]) -> bool:
-    """Return whether a client's reply has only finite values, and its logged loss is not NaN.
+def _is_reply_finite(sim: MethodSimulation, reply: Packed) -> Flag:
+    """Return whether a client's reply has only finite values.
 
     As in the built-in FedAvg, a reply also fails if the squared norm of its parameters overflows.
     """
@@ -395,9 +424,7 @@ def _is_reply_finite(sim: MethodSimulation, reply: Packed, logs: dict[str, float
     vectors = (widen_to_float32(one).flatten() for one in trained.values())
     squared_norm = sum(vector.dot(vector) for vector in vectors)
     others = (one for one in reply.tensors if id(one) not in trained)
-    checked = reply._replace(tensors=(torch.as_tensor(squared_norm), *others))
-    # If a client does not send its model, only its logged loss can reveal divergence.
-    return is_finite(checked) and not isnan(logs.get(LOCAL_LOSS, 0.0))
+    return is_finite(reply._replace(tensors=(torch.as_tensor(squared_norm), *others)))
 
 
 class ObjectiveColumnResolver:

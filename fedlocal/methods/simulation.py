@@ -80,14 +80,15 @@ class Update(NamedTuple):
         reply: The serialized return value of `train`. It may share memory with the model instance
             that all clients reuse, and is then valid only until the next client trains.
         steps: The number of batches that the client took.
-        logs: The logged metrics by column, and internal diagnostics.
+        logs: The logged metrics by column, and internal diagnostics. They are floats, or scalar
+            tensors on the GPU if the server runs in the same process.
         stored: The client's state for the next round, which is kept if the reply is accepted.
     """
 
     client: int
     reply: Packed
     steps: int
-    logs: dict[str, float]
+    logs: dict[str, Any]
     stored: Any
 
 

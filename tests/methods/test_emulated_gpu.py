@@ -53,12 +53,12 @@ class InLists(Method):
 
 
 def count_waits(gpu, method, layers):
-    """Return the waits and copies to the host of a round without an evaluation."""
+    """Return the synchronizations of a round without an evaluation."""
     model, totals = create_mlp(*layers), []
     settings = {"rounds": 4, "evaluate": Evaluate(every=9)}
 
     def note(_):
-        totals.append(gpu.count["wait"] + gpu.count["to host"])
+        totals.append(gpu.places.total())
 
     found = run(method, model, device="gpu", on_round=note, **settings)
     expected = run(method, model, **settings)
@@ -67,10 +67,26 @@ def count_waits(gpu, method, layers):
     return totals[2] - totals[1]
 
 
-@pytest.mark.parametrize(("kind", "broadcasts"), [(Method, 0), (InLists, len(SIZES) - 1)])
-def test_the_host_waits_once_per_message(kind, broadcasts, gpu):
-    # Each client has a reply and a logged loss. The round has three clocks and the server's guard.
-    assert count_waits(gpu, kind(period=1), []) == broadcasts + 2 * len(SIZES) + 4
+@pytest.mark.parametrize("kind", [Method, InLists])
+def test_the_host_waits_for_no_client(kind, gpu):
+    # The round has three clocks, the clients' reports and the server's guard.
+    assert count_waits(gpu, kind(period=1), []) == 5
+
+
+def test_messages_that_would_fill_the_memory_are_compared(gpu, monkeypatch):
+    monkeypatch.setattr("fedlocal.methods.messages._UNSHARED_SHARE", 0)
+    assert count_waits(gpu, InLists(period=1), []) == 5 + len(SIZES) - 1
+
+
+def test_a_logged_tensor_may_change_before_it_is_read(gpu):
+    class Counting(Method):
+        def train(self, client, message):
+            count = torch.zeros(1, device=client.device)
+            for _ in range(3):
+                client.log(count=count.add_(1))
+            return super().train(client, message)
+
+    assert run(Counting(period=1), rounds=1, device="gpu").history[-1]["count"] == 2
 
 
 def test_further_buffers_and_frozen_layers_add_no_waits(gpu):

@@ -18,6 +18,7 @@ from fedlocal.data.lazy.structures import move_and_cast_batch
 from fedlocal.data.pixels import Scale
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.global_rng import use_global_seed
+from fedlocal.vectors.transfers import copy_to_device
 
 
 @dataclass(frozen=True, eq=False)
@@ -63,8 +64,9 @@ class Source:
             yield from self.x.iterate_batches(requests)
             return
         streamed = self.x.iterate_batches(requests) if isinstance(self.x, StreamedInputs) else None
-        for request in requests:
-            ids = torch.tensor(request.rows, device=self.x.device)
+        rows = np.concatenate([np.zeros(0, np.int64), *(request.rows for request in requests)])
+        all_ids = copy_to_device(torch.from_numpy(rows), self.x.device)
+        for ids in all_ids.split_with_sizes([len(request.rows) for request in requests]):
             x, streamed_y = (self.x[ids], None) if streamed is None else next(streamed)
             y = self.y[ids]
             y = y if streamed_y is None else streamed_y.to(y).view(y.shape)

@@ -20,11 +20,11 @@ from fedlocal.methods.packing import (
     MUTABLE_TYPES,
     PRIMITIVE_TYPES,
     Packer,
-    are_equal,
     can_pack,
     create_container,
     describe_container_type,
     is_dense,
+    overwrite_tensor,
     replace_container_items,
 )
 from fedlocal.methods.state.setup_objects import (
@@ -355,7 +355,7 @@ class StateReader:
         data = self.unpack(node["data"])
         if target is not None and node["is_in_place"]:
             memory = self.setup_objects.memory[node["path"]]
-            data = memory if are_equal(data, memory) else memory.copy_(data)
+            data = overwrite_tensor(memory, data)
         elif data.stride() != tuple(node.get("stride", data.stride())):
             data = data.new_empty_strided(data.shape, node["stride"]).copy_(data)
         return self._wrap_tensor(node, data, target)

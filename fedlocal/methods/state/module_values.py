@@ -19,6 +19,7 @@ from fedlocal.methods.packing import (
     can_pack,
     is_dense,
     list_items,
+    overwrite_tensor,
     replace_container_items,
 )
 from fedlocal.objective.network.frozen import QuantizedBase, find_8_bit_states, is_quantized
@@ -150,10 +151,7 @@ class ModuleStateRestorer:
         """Write a buffer or tensor attribute, in place if its shape and dtype are unchanged."""
         tensor, memory = self._memory.get(name, (value, None))
         if memory is not None and (memory.shape, memory.dtype) == (value.shape, value.dtype):
-            # A constant may be read-only or an expanded view. On a GPU, comparing synchronizes.
-            may_be_fixed = memory.is_cpu or memory.is_inference() or not memory.is_contiguous()
-            is_equal = may_be_fixed and are_equal(value, memory)
-            tensor.data = memory if is_equal else memory.copy_(value)
+            tensor.data = overwrite_tensor(memory, value)
             return
         owner, _, key = name.rpartition(".")
         layer = self._module.get_submodule(owner)
