@@ -82,7 +82,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--processes", type=int, default=2 * count_cores(), help="how many start side by side")
     add("--timeout", type=float, default=240, help="seconds for a start, and for a cell's rounds")
     add("--budget", type=float, default=inf, help="seconds after which the tables are printed")
-    add("--tiny", action="store_true", help="5 clients with 2 steps on 2 examples, for a trial")
+    add("--tiny", action="store_true", help="5 clients with 2 steps on 4 examples, for a trial")
     args = parser.parse_args()
     if unknown := [name for name in args.cases if name not in CASES]:
         parser.error(f"unknown case {unknown[0]}; choose from {', '.join(CASES)}")

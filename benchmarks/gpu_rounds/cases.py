@@ -68,7 +68,7 @@ CASES |= {
 
 def create_task(name: str, is_tiny: bool, device: torch.device) -> Task:
     """Return a case's task, which is the same in every process. Its tensors are on the host."""
-    case = CASES[name]._replace(clients=5, steps=2, batch=2) if is_tiny else CASES[name]
+    case = CASES[name]._replace(clients=5, steps=2, batch=4) if is_tiny else CASES[name]
     torch.manual_seed(0)
     sizes = _draw_sizes(case)
     shape, target_shape = (sum(sizes), *case.shape), (sum(sizes), *case.target_shape)
