@@ -21,7 +21,7 @@ from .statistics import (
 )
 
 # File format version, the same as in `fedlocal.migrations`.
-FORMAT = 8
+FORMAT = 9
 # Number of clients above which a matrix of all pairs is large.
 _MAX_CLIENTS_FOR_DIAGONAL_OVERLAP = 1000
 

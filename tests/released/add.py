@@ -3,7 +3,7 @@
 Writes what the commit offers and stores, and the output of the programs in
 `tests/released/COMMIT/programs/`, all by its own code. First move the programs of the previous
 release there, delete its `surface.json` and `outputs.json`, and add programs for new features.
-The runs and the states of `synchronize` go into `tests/released/COMMIT/stored.tar.xz`.
+The runs, the sweeps and the states of `synchronize` go into `tests/released/COMMIT/stored.tar.xz`.
 """
 
 import json
@@ -38,6 +38,8 @@ def main(commit: str) -> None:
         (target / "outputs.json").write_text(json.dumps(outputs, indent=1) + "\n")
         with replace_stored(f"{name}/folders") as runs:
             run_with(folder, HERE / "stored.py", runs, folder)
+        with replace_stored(f"{name}/studies") as studies:
+            run_with(folder, HERE / "stored_studies.py", studies, folder)
         with replace_stored(f"{name}/synchronized_buckets") as states:
             run_with(folder, HERE / "stored_synchronized_buckets.py", states)
     print(f"{target.relative_to(ROOT)} is complete; commit it")

@@ -20,7 +20,7 @@ from fedlocal.settings.errors import ConfigError
 from tests.released.stored import SITE_RUNS, end_of
 from tests.support.flower.lab import NAMES, ROWS, Lab
 from tests.support.gpu_fixtures import engine_in_process  # noqa: F401 - fixture
-from tests.support.released import find_stored, list_stored
+from tests.support.released import find_stored, list_stored, read_batch_order, read_format
 from tests.support.rounds.private_runs import is_epsilon_of
 from tests.support.run_folders import digests
 
@@ -54,7 +54,7 @@ def test_a_deployment_continues_with_the_states_of_its_sites(release):
     lab.run(SITE_RUNS["states"])
     assert end_of(lab.folder) == read_stored_end(release, "deployed/states")
     assert len(before) == 3 and read_rows(lab.folder)[:3] == before
-    expected = lab.undisturbed(f"{SITE_RUNS['states']} batch_order=round")
+    expected = lab.undisturbed(f"{SITE_RUNS['states']} batch_order={read_batch_order(release)}")
     for name, values in lab.weights().items():
         np.testing.assert_allclose(values, expected[name], rtol=1e-9)
 
@@ -98,7 +98,9 @@ def test_the_folders_of_a_finished_deployment_open_and_stay_unchanged(release):
         answers = fedlocal.predict(lab.model_at(name), lab.table(name))
         assert len(answers) == ROWS[name] and {*answers["outcome"]} <= {"ill", "well"}
         files = [*(lab.home / name / "state").glob("*.npz")]
-        assert len(files) == 2 and all(map(load_records, files))
+        # From format 8 on, the clients' states are in a database.
+        assert len(files) == (2 if read_format(release) < 8 else 1)
+        assert all(map(load_records, files))
     assert digests(lab.home) == before
 
 

@@ -15,7 +15,7 @@ from tests.released import (
     stored_model_writes,
     stored_scorings,
 )
-from tests.support.released import find_stored, list_stored
+from tests.support.released import find_stored, list_stored, read_batch_order
 from tests.support.run_folders import digests
 from tests.support.scoring.runs import assert_right
 from tests.support.scoring.usual_pairs import PAIRS
@@ -52,7 +52,7 @@ def read_losses(result):
 def test_a_call_of_the_latest_release_continues(name, here):
     copy(name, here / "run")
     simulate = partial(define(stored.SIMULATE_MORE), name.rpartition("/")[2], 6)
-    resumed, new = simulate("run"), simulate(None, batch_order="round")
+    resumed, new = simulate("run"), simulate(None, batch_order=read_batch_order(name))
     assert resumed.params.tolist() == pytest.approx(new.params.tolist(), rel=1e-10, abs=1e-14)
     assert resumed.history[0]["wall_seconds"] != new.history[0]["wall_seconds"]
 

@@ -26,7 +26,7 @@ from tests.released.stored import (
     write_files,
 )
 from tests.support.large_cohorts import as_if_large
-from tests.support.released import find_stored, list_stored
+from tests.support.released import find_stored, list_stored, read_batch_order
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.run_folders import (
     digests,
@@ -74,6 +74,7 @@ LATER_RUNS = {
     ),
     "20b5654": "compressed_drift unequal_copies",
     "8fb1f4b": "compressed_drift method_objects method_states redundancy regions unequal_rounds",
+    "4d47457": "extensions method_objects method_states redundancy regions streamed traced",
 }
 OTHER_DATA = "it follows a superseded rule: its files were parsed differently"
 TIES = "because of a superseded rule (topk_ties)"
@@ -113,6 +114,12 @@ def stored(request, here):
     """A copy of what one of the states stored, in the folder where commands are given."""
     shutil.copytree(find_stored(f"{request.param}/folders"), here, dirs_exist_ok=True)
     return here
+
+
+@pytest.fixture
+def batch_order(request):
+    """The default order of batches in the state of `stored`."""
+    return read_batch_order(request.node.callspec.params["stored"])
 
 
 def expected(here: Path, strategy: str):
@@ -214,11 +221,11 @@ def test_looking_at_a_run_changes_no_byte(stored, cli, monkeypatch, capsys):
 
 @pytest.mark.extended
 @use_oldest("finished")
-def test_a_finished_run_becomes_longer(stored, cli):
+def test_a_finished_run_becomes_longer(stored, cli, batch_order):
     assert cli("resume=finished", "rounds=5").code == 0
     whole = (
         *load_origin(stored / "finished").overrides,
-        "batch_order=round",
+        f"batch_order={batch_order}",
         "hydra.run.dir=whole",
     )
     assert cli(*whole).code == 0
@@ -275,10 +282,10 @@ def test_a_report_under_another_clock(stored, monkeypatch, capsys):
 
 @pytest.mark.extended
 @use_oldest_and_newest("python")
-def test_a_run_from_python_goes_on(stored):
+def test_a_run_from_python_goes_on(stored, batch_order):
     space: dict = {}
     exec(SIMULATE, space)
-    whole = space["simulate"](6, None, batch_order="round")
+    whole = space["simulate"](6, None, batch_order=batch_order)
     longer = space["simulate"](6, "python")
     assert longer.params.tolist() == pytest.approx(whole.params.tolist(), rel=1e-12)
     assert len(longer.history) == 6

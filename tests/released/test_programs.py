@@ -1,7 +1,6 @@
 """Programs that follow the user docs of the latest release give that release's numbers.
 
 A number that was wrong is corrected in `outputs.json`, with a line under Numerics in the changelog.
-The present ones are those of 0.10.0 with `batch_order=epoch`, which `auto` means for these runs.
 """
 
 import json

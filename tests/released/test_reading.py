@@ -14,7 +14,7 @@ import fedlocal
 from tests.released import stored_model_writes
 from tests.released.stored import SIMULATE_MORE, write_files
 from tests.support.choices import sample
-from tests.support.released import find_stored, list_stored
+from tests.support.released import find_stored, list_stored, read_format
 from tests.support.run_folders import digests
 from tests.support.usercode.plain import seeded
 
@@ -29,6 +29,9 @@ NEED_MORE = (
     "/own_target",
     "623e7e8/folders/data/pictures",
 )
+# From format 8 on, a checkpoint names its weights, and knows whether the run has a global model.
+UNBUILT = [name for name in COMMANDS if name.endswith(NEED_MORE) and read_format(name) < 8]
+WITHOUT_MODEL = "/prototypes", "4d47457/folders/unfinished/method_own_models"
 
 
 @pytest.fixture(autouse=True)
@@ -57,7 +60,7 @@ def test_histories_need_neither_data_nor_a_model(release):
 @pytest.mark.parametrize(
     "name",
     sample(
-        [name for name in COMMANDS if not name.endswith(("/prototypes", *NEED_MORE))],
+        [name for name in COMMANDS if name not in UNBUILT and not name.endswith(WITHOUT_MODEL)],
         12,
         keep=[
             "3f2cf00/folders/finished",
@@ -83,7 +86,7 @@ def test_a_run_of_the_command_gives_its_weights(name):
     assert digests(folder) == before
 
 
-@pytest.mark.parametrize("name", sample([one for one in COMMANDS if one.endswith(NEED_MORE)], 20))
+@pytest.mark.parametrize("name", sample(UNBUILT, 20))
 def test_a_model_that_cannot_be_built_is_asked_for(name):
     saved = fedlocal.read_checkpoint(find_stored(name))
     with pytest.raises(ValueError, match=r"give the run's model, as in fedlocal.read_checkpoint"):
@@ -119,14 +122,16 @@ def test_a_run_of_prototypes_has_no_global_model():
 
 
 @pytest.mark.parametrize("name", list_stored("folders/python") + list_stored("folders/*/python"))
-def test_a_call_of_simulate_needs_its_model(name):
+def test_a_call_of_simulate_needs_its_model_before_format_8(name):
     folder = find_stored(name)
-    with pytest.raises(ValueError, match="give the run's model"):
-        fedlocal.read_checkpoint(folder).state_dict()
-    with pytest.raises(ValueError, match="holds 9 shared parameters, and the model has 12"):
-        fedlocal.read_checkpoint(folder, nn.Linear(3, 3)).state_dict()
     model = nn.Linear(2, 3).double()
-    saved = fedlocal.read_checkpoint(folder, model)
+    saved = fedlocal.read_checkpoint(folder)
+    if read_format(name) < 8:
+        with pytest.raises(ValueError, match="give the run's model"):
+            saved.state_dict()
+        with pytest.raises(ValueError, match="holds 9 shared parameters, and the model has 12"):
+            fedlocal.read_checkpoint(folder, nn.Linear(3, 3)).state_dict()
+        saved = fedlocal.read_checkpoint(folder, model)
     model.load_state_dict(saved.state_dict())
     if (loss := saved.history[-1]["train_loss"]) and "private" not in name:
         x = torch.arange(48, dtype=torch.float64).sin().reshape(24, 2)

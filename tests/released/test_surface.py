@@ -19,48 +19,28 @@ pytestmark = pytest.mark.extended
     json.loads(path.read_text()) for path in Path(__file__).parent.glob("*/surface.json")
 )
 # A part of each thing that no longer works, and the words by which the changelog names it.
-REMOVED = {
-    "reading": "`dataset.reading`",
-    "experiment/legacy/": "`experiment=legacy/",
-    "experiment=legacy/": "`experiment=legacy/",
-    "logistic(l2=)": "`logistic(l2=)`",
-    "linear(l2=)": "`linear(l2=)`",
-    "fedproto(by_steps=)": "`fedproto(by_steps=)`",
-    "fedproto: strategy.by_steps": "`strategy.by_steps`",
-    "ClassMeans(by_steps=)": "`ClassMeans.by_steps`",
-    "ClassMeans.by_steps": "`ClassMeans.by_steps`",
-    "Component.switches": "`switches`",
-    "Clients.batch_widths": "`Clients.batch_widths`",
-    "--stock": "`--stock`",
-    "Snapshot(sim=)": "`Snapshot(trainer=)`",
-}
-# Members that the release kept only for still earlier programs, and that warned.
-RENAMED_MEMBERS = (
-    "Goal.asked Strategy.pieces Correction.survey Guarantee.FRESH_BELIEF MessageCounts.words_"
-    " Mixing.legs Mixing.told Partition.credit Partition.digest Partition.save"
-)
-REMOVED |= dict.fromkeys(RENAMED_MEMBERS.split(), "`FutureWarning`")
+REMOVED = dict[str, str]()
 # Checkpoints hold the states and messages of all components.
 COMPONENT_PACKAGES = ("strategies.", "fedlocal.slots.")
 # The other tuples in checkpoints and the files of a run, by their paths in the latest release.
 STORED = (
+    "fedlocal.flower.protocol.transport.Machine",
     "fedlocal.flower.server.round_requests.RemoteClients",
-    "fedlocal.flower.transport.Machine",
     "fedlocal.methods.packing.Packed",
     "fedlocal.methods.simulation.MethodState",
-    "fedlocal.objective.accuracy.AccuracyCounts",
     "fedlocal.objective.gradients.LocalParts",
     "fedlocal.objective.layout.Layout",
-    "fedlocal.rounds.attacks.updates.MimicState",
-    "fedlocal.rounds.client_table.Block",
+    "fedlocal.objective.scoring.decision.AccuracyCounts",
+    "fedlocal.rounds.asynchronous.InFlight",
+    "fedlocal.rounds.attacks.poisoning.MimicState",
+    "fedlocal.rounds.cohorts.client_table.Block",
     "fedlocal.rounds.evaluations.scoring.ClientScore",
     "fedlocal.rounds.extensions.regions.Traffic",
-    "fedlocal.rounds.in_flight.InFlight",
     "fedlocal.rounds.ledger.RegionRecord",
     "fedlocal.rounds.ledger.RoundRecord",
-    "fedlocal.rounds.privacy.accounting.PrivacyCost",
-    "fedlocal.rounds.privacy.restarts.Restart",
-    "fedlocal.rounds.privacy.sites.SiteNoise",
+    "fedlocal.rounds.privacy.example.SiteNoise",
+    "fedlocal.rounds.privacy.randomness.Restart",
+    "fedlocal.rounds.privacy_accounting.PrivacyCost",
     "fedlocal.rounds.progress.BestRound",
     "fedlocal.rounds.progress.Progress",
     "fedlocal.rounds.run_state.ClientState",
@@ -72,12 +52,10 @@ STORED = (
     "fedlocal.rounds.server.LateUpdates",
     "fedlocal.rounds.server.ReceivedUpdates",
     "fedlocal.runs.checkpoints.fingerprint.Identity",
-    "fedlocal.runs.results.model_privacy.Guarantee",
     "fedlocal.runs.results.predictions_file.Predictions",
+    "fedlocal.runs.results.tensor_files.Guarantee",
     "fedlocal.vectors.lora.Adapter",
 )
-# A step of `fedlocal/migrations/` removes the first field, and no state holds the second.
-REMOVED_FIELDS = {"present_clock", "by_steps"}
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -152,8 +130,7 @@ def test_stored_tuples_keep_their_names_and_the_places_of_their_fields():
     assert {*STORED} <= RELEASED["tuples"].keys()
     for name, fields in RELEASED["tuples"].items():
         if name in STORED or name.startswith(COMPONENT_PACKAGES):
-            kept = [field for field in fields if field not in REMOVED_FIELDS]
-            assert today[translate_tuple_name(split(name))][: len(kept)] == kept, name
+            assert today[translate_tuple_name(split(name))][: len(fields)] == fields, name
 
 
 def split(name):

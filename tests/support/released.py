@@ -5,6 +5,7 @@ folder, so a test copies the files that it changes.
 """
 
 import hashlib
+import json
 import tarfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -35,6 +36,17 @@ def list_stored(pattern: str) -> list[str]:
         paths = (path.relative_to(folder) for path in folder.glob(pattern))
         names += [f"{commit}/{path.as_posix()}" for path in paths]
     return sorted(names)
+
+
+def read_format(name: str) -> int:
+    """Return the storage format of the release that a name for `find_stored` belongs to."""
+    origin = find_stored(f"{name.partition('/')[0]}/folders/finished/origin.json")
+    return json.loads(origin.read_text()).get("format", 1)
+
+
+def read_batch_order(name: str) -> str:
+    """Return the default order of batches in the release that a name belongs to."""
+    return "round" if read_format(name) < 8 else "auto"
 
 
 @contextmanager

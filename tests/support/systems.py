@@ -59,7 +59,7 @@ NOT_ON_WINDOWS = {
         "tests/flower/host/test_isolation.py",
     ),
     "torch has no HashStore": (
-        f"{_PROGRAM}[8fb1f4b-own_loop]",
+        f"{_PROGRAM}[4d47457-own_loop]",
         "tests/user_loop/test_mistakes.py",
         "tests/user_loop/test_strategies.py::test_the_other_strategies_are_refused",
         f"{_PRIVATE_API}[`torch.distributed.rendezvous`",
