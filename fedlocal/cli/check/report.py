@@ -1,5 +1,6 @@
 """Run the checks of `fedlocal-check`, and print each section of the report when it is known."""
 
+import gc
 import logging
 import platform
 import re
@@ -7,7 +8,7 @@ import sys
 import traceback
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
+from contextlib import chdir, contextmanager, nullcontext, redirect_stderr, redirect_stdout
 from io import StringIO
 from itertools import starmap
 from logging.handlers import BufferingHandler
@@ -23,13 +24,16 @@ from torch import Tensor
 from fedlocal.builders.run import build
 from fedlocal.cli.check.cases import (
     AUTOCAST,
+    MEMORY_CAP,
+    UNCAPTURABLE,
     DeviceTestCase,
     list_all_cases,
+    list_lane_cases,
     list_quick_cases,
     write_language_model,
     write_synthetic_data_files,
 )
-from fedlocal.cli.check.speed import WORKLOADS, BenchmarkSize, benchmark_workload
+from fedlocal.cli.check.speed import WORKLOADS, BenchmarkSize, benchmark_workload, track_peak_memory
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import initial_progress
@@ -57,6 +61,9 @@ from fedlocal.vectors.transfers import has_streams
 REPRODUCIBILITY_CASES = ("strategy=scaffold", "model=lenet5", "model=resnet18_gn", "model=gpt")
 ON_GPU = BenchmarkSize(clients=10, steps=10, rounds=7)
 ON_CPU = BenchmarkSize(clients=2, steps=3, rounds=3)
+_LANES = 8
+# Cap on the memory of a run on many lanes, as a multiple of the peak on one lane.
+_CAP_FACTOR = 3
 # Cases between two lines of progress.
 _PROGRESS_INTERVAL = 20
 
@@ -114,6 +121,7 @@ def run_checks_and_print_report(device: torch.device, quick: bool) -> bool:
             _check_and_print_reproducibility(
                 [case for case in cases if case.name in REPRODUCIBILITY_CASES], device
             ),
+            quick or not has_streams(device) or _check_and_print_lanes(device),
             _run_and_print_benchmarks(device, quick),
         ]
     has_skips = all(passed) and count["skipped"] > 0
@@ -187,6 +195,66 @@ def _check_and_print_reproducibility(cases: Sequence[DeviceTestCase], device: to
     print("\n### Reproducibility\n\nTwo runs in float32 with `deterministic=true`.")
     _print_table(("case", "equal bits"), rows)
     return passed
+
+
+def _check_and_print_lanes(device: torch.device) -> bool:
+    """Print whether many lanes give the results of one; return whether all cases do."""
+    outcomes = list[RunOutcome]()
+    for case in list_lane_cases():
+        _print_progress(f"lanes with {case.name}")
+        with _suppress_output():
+            outcomes.append(compare_lanes(case, device))
+    print(
+        f"\n### Lanes\n\n50 rounds in float32 on one lane and on up to {_LANES}. The bits must be"
+        " equal, unless two runs on one lane differ too."
+    )
+    _print_table(
+        ("case", "result", "detail"), [(o.case.name, o.status, o.detail) for o in outcomes]
+    )
+    return all(outcome.status == "passed" for outcome in outcomes)
+
+
+def compare_lanes(case: DeviceTestCase, device: torch.device) -> RunOutcome:
+    """Compare a case on many lanes with the same run on one lane."""
+    line = f"{case.overrides} device={device} runtime.lanes="
+    try:
+        with track_peak_memory(device) as measure_peak:
+            one = _run_in_process(f"{line}1")
+            room = _CAP_FACTOR * measure_peak()
+        with _cap_gpu_memory(device, room) if case.name == MEMORY_CAP else nullcontext():
+            many = _run_in_process(f"{line}{_LANES}")
+        difference = _compute_relative_error(many.models[0], one.models[0])
+        again = _run_in_process(f"{line}1") if difference else one
+        # A failed capture can leave the generator unusable.
+        torch.rand(1, device=device)
+    except Exception as error:
+        return RunOutcome(case, "failed", describe_error(error))
+    varies = not again.models[0].equal(one.models[0])
+    if difference > (_compute_tolerance("float32") if varies else 0):
+        return RunOutcome(case, "failed", f"differs by {difference:.1e}")
+    # A run that has fallen back to one lane or to eager steps has not tested anything.
+    expected = {UNCAPTURABLE: "without a CUDA graph", MEMORY_CAP: "captured"}.get(
+        case.name, "lanes"
+    )
+    bits = f"differs by {difference:.1e}, and one lane varies too" if varies else "equal bits"
+    capped = f" within {room / 1e6:,.0f} MB" * (case.name == MEMORY_CAP)
+    status = "passed" if expected in many.executor else "failed"
+    return RunOutcome(case, status, f"{bits}{capped}; {many.executor}")
+
+
+@contextmanager
+def _cap_gpu_memory(device: torch.device, nbytes: int) -> Iterator[None]:
+    """Let the process allocate only this many more bytes on a GPU."""
+    cuda = torch.get_device_module(device)
+    gc.collect()
+    cuda.empty_cache()
+    before = cuda.get_per_process_memory_fraction(device.index)
+    fraction = (cuda.memory_reserved(device) + nbytes) / cuda.mem_get_info(device)[1]
+    cuda.set_per_process_memory_fraction(min(before, fraction), device.index)
+    try:
+        yield
+    finally:
+        cuda.set_per_process_memory_fraction(before, device.index)
 
 
 def _run_and_print_benchmarks(device: torch.device, quick: bool) -> bool:
