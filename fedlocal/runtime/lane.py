@@ -9,19 +9,16 @@ Only graphs run on a lane's stream. The caller's stream fills and reads the buff
 all other tensors.
 """
 
-import gc
-from collections.abc import Callable, Generator, Hashable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Generator, Hashable
 from itertools import compress
-from typing import Any, NamedTuple
-from weakref import WeakValueDictionary
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from fedlocal.runtime.tracing.gpu_steps import TracedGpuStep
-from fedlocal.runtime.tracing.trace import shorten_error
-from fedlocal.vectors.trees import Tree, leaves, take, tree_map, unflatten_like
+from fedlocal.utils.machine.cuda_graphs import CaptureFailed, GraphStream
+from fedlocal.vectors.trees import Tree, leaves, take, unflatten_like
 
 # Maximum graphs of a lane; steps of further shapes are not captured. Most runs have one to three.
 MAX_GRAPHS = 32
@@ -32,21 +29,6 @@ _MAX_TABLE_STEPS = 128
 _MAX_TABLE_BYTES = 4 << 20
 # Share of an entry's change by which the first replay may differ from the step.
 _REPLAY_TOLERANCE = 0.01
-
-
-class CaptureFailed(Exception):
-    """Raised if a function cannot be captured as a CUDA graph; its lane is then unusable."""
-
-
-class _StreamGraphs(list[Any]):
-    """The graphs that were captured on one stream, which must be destroyed together.
-
-    Destroying one frees the cuBLAS workspace of all. Torch has only 32 streams, so the lanes of
-    several runs may have the same one.
-    """
-
-
-_GRAPHS_BY_STREAM = WeakValueDictionary[Hashable, _StreamGraphs]()
 
 
 class _CapturedStep(NamedTuple):
@@ -69,23 +51,14 @@ class _CapturedStep(NamedTuple):
     cursor: Tensor
 
 
-class Lane:
-    """A stream that replays the graphs of local steps, beside the streams of other lanes.
-
-    Attributes:
-        pool_bytes: Size of the memory pool of the graphs.
-    """
+class Lane(GraphStream):
+    """A stream that replays the graphs of local steps, beside the streams of other lanes."""
 
     def __init__(self, device: torch.device) -> None:
-        self._cuda: Any = torch.get_device_module(device)
-        self._device = device
-        self._stream = self._cuda.Stream(device)
-        self._pool = self._cuda.graph_pool_handle()
-        self._graphs = _GRAPHS_BY_STREAM.setdefault(self._stream, _StreamGraphs())
+        super().__init__(device)
         self._steps: dict[Hashable, _CapturedStep] = {}
         # Graphs run one after another, and share the buffers that have the same shape.
         self._buffers: dict[Hashable, Tensor] = {}
-        self.pool_bytes = 0
 
     @property
     def buffer_bytes(self) -> int:
@@ -94,8 +67,8 @@ class Lane:
 
     def take_steps(
         self, step: TracedGpuStep, state: Tree, per_step: Tree, shared: Tree
-    ) -> Generator[None, None, Tree | None]:
-        """Take one step per row of `per_step`, and yield whenever other lanes may launch theirs.
+    ) -> Generator[int, None, Tree | None]:
+        """Take one step per row of `per_step`; after each turn, yield its number of steps.
 
         `shared` holds the inputs that are the same in every step.
 
@@ -103,13 +76,8 @@ class Lane:
             The final state in new tensors; None if the lane has no room for the step's graph.
         """
         states, tables, constants = ([*leaves(tree)] for tree in (state, per_step, shared))
-        key = _identify_graph(step)
-        if key not in self._steps:
-            if len(self._steps) >= MAX_GRAPHS:
-                return None
-            self._steps[key] = self._capture_step(step, states, tables, constants)
-            self._check_replay(self._steps[key], states)
-        graph = self._steps[key]
+        if (graph := self._get_or_capture_step(step, states, tables, constants)) is None:
+            return None
         is_read = step.read_mask
         _load(graph.state, states, is_read)
         _load(graph.shared, constants, is_read[len(states) + len(tables) :])
@@ -119,71 +87,49 @@ class Lane:
             count = len(rows[0])
             _load([table[:count] for table in graph.tables], rows, is_read[len(states) :])
             graph.cursor.zero_()
-            self._stream.wait_stream(self._cuda.current_stream())
-            for taken in range(0, count, _TURN_STEPS):
-                self.launch(graph.replay, min(_TURN_STEPS, count - taken))
-                yield
+            self.fork()
+            for left in range(count, 0, -_TURN_STEPS):
+                self.launch(graph.replay, min(_TURN_STEPS, left))
+                yield min(_TURN_STEPS, left)
             self.join()
         return unflatten_like(state, [buffer.clone() for buffer in graph.state])
 
-    def launch(self, replay: Callable[[], None], times: int = 1) -> None:
-        """Replay a graph of this lane on its stream, which must be ordered after its inputs."""
-        caller = self._cuda.current_stream()
-        self._cuda.set_stream(self._stream)
-        try:
-            for _ in range(times):
-                replay()
-        finally:
-            self._cuda.set_stream(caller)
+    def copy_graphs(self, other: Lane) -> None:
+        """Capture those steps of another lane that this one lacks; both must be idle."""
+        for step, _, state, tables, shared, _ in [*other._steps.values()]:
+            self._get_or_capture_step(step, state, tables, shared)
 
-    def join(self) -> None:
-        """Let the caller's stream wait for this lane's work; the host does not wait."""
-        self._cuda.current_stream(self._device).wait_stream(self._stream)
-
-    def copy_first_graph(self, other: Lane) -> None:
-        """Capture the first step of another lane, which must be idle."""
-        step, _, state, tables, shared, _ = next(iter(other._steps.values()))
-        self._steps[_identify_graph(step)] = self._capture_step(step, state, tables, shared)
-
-    def start_trial_step(self) -> None:
-        """Replay the first graph on the values in its buffers, only to measure its time."""
+    def start_trial(self, steps: int) -> None:
+        """Launch up to this many steps on the values in the buffers, only to time them."""
         graph = next(iter(self._steps.values()))
-        with self._use_stream():
+        graph.cursor.zero_()
+        self.fork()
+        self.launch(graph.replay, min(steps, len(graph.tables[0])))
+
+    def _get_or_capture_step(
+        self, step: TracedGpuStep, state: list[Tensor], tables: list[Tensor], shared: list[Tensor]
+    ) -> _CapturedStep | None:
+        """Return a step's graph, which is captured and checked at the first call; None if full."""
+        # A graph reads addresses, and a callback may give a frozen parameter other memory.
+        key = step, *(constant.data_ptr() for constant in step.constants)
+        if key not in self._steps and len(self._steps) < MAX_GRAPHS:
+            graph = self._capture_step(step, state, tables, shared)
+            expected = [buffer.clone() for buffer in graph.state]
+            _load(graph.state, state, step.read_mask)
             graph.cursor.zero_()
-            graph.replay()
-
-    def capture[Result](self, function: Callable[[], Result]) -> tuple[Callable[[], None], Result]:
-        """Capture a function of static tensors; return the graph's launch and its static result.
-
-        The function is called once before, so that libraries choose their algorithms and allocate
-        the workspaces of this stream.
-
-        Raises:
-            CaptureFailed: The function raises an error, or does what a graph cannot hold.
-        """
-        cuda = self._cuda
-        try:
-            with self._use_stream():
-                function()
-                # A capture cannot free cached memory.
-                cuda.empty_cache()
-                before = cuda.memory_reserved()
-                with self._record_graph() as graph:
-                    result = function()
-        except Exception as error:
-            # A failed capture leaves torch's generator unusable until the next capture ends.
-            with suppress(RuntimeError), self._use_stream(), self._record_graph(is_pooled=False):
-                torch.zeros(1, device=self._device)
-            raise CaptureFailed(shorten_error(error)) from error
-        finally:
+            self.fork()
+            self.launch(graph.replay)
             self.join()
-        self.pool_bytes += cuda.memory_reserved() - before
-        return graph.replay, result
+            # A graph silently omits the work that a user's operation does on the host.
+            if not all(map(_is_replay_close, graph.state, expected, state, strict=True)):
+                raise CaptureFailed("its replay gives different results")
+            self._steps[key] = graph
+        return self._steps.get(key)
 
     def _capture_step(
         self, step: TracedGpuStep, state: list[Tensor], tables: list[Tensor], shared: list[Tensor]
     ) -> _CapturedStep:
-        """Capture a step on buffers that hold these arguments; the state's then takes one step."""
+        """Capture a step on buffers with these arguments, whose state is then one step further."""
         rows = take(tuple(tables), 0)
         capacity = min(_MAX_TABLE_STEPS, 1 + _MAX_TABLE_BYTES // sum(row.nbytes for row in rows))
         arguments = [*state, *(row.expand(capacity, *row.shape) for row in rows), *shared]
@@ -208,52 +154,6 @@ class Lane:
         if key not in self._buffers:
             self._buffers[key] = torch.empty_like(value, memory_format=torch.contiguous_format)
         return self._buffers[key].copy_(value)
-
-    def _check_replay(self, graph: _CapturedStep, before: list[Tensor]) -> None:
-        """Raise CaptureFailed unless a new graph repeats the step that its warm-up has taken."""
-        expected = tree_map(Tensor.clone, tuple(graph.state))
-        _load(graph.state, before, graph.step.read_mask)
-        graph.cursor.zero_()
-        with self._use_stream():
-            graph.replay()
-        self.join()
-        # A graph silently omits the work that a user's operation does on the host.
-        if not all(map(_is_replay_close, graph.state, expected, before, strict=True)):
-            raise CaptureFailed("its replay gives different results")
-
-    @contextmanager
-    def _use_stream(self) -> Iterator[None]:
-        """Run the enclosed code on this lane's stream, after the work of the caller's stream."""
-        self._stream.wait_stream(self._cuda.current_stream())
-        with self._cuda.stream(self._stream):
-            yield
-
-    @contextmanager
-    def _record_graph(self, is_pooled: bool = True) -> Iterator[Any]:
-        """Record the enclosed work of the current stream, and yield its graph."""
-        graph = self._cuda.CUDAGraph()
-        self._graphs.append(graph)
-        # Freeing an earlier run's graph during a capture would break the capture.
-        was_collecting = gc.isenabled()
-        gc.disable()
-        try:
-            # Other threads, such as those of trackers, may use the GPU meanwhile.
-            graph.capture_begin(
-                self._pool if is_pooled else None, capture_error_mode="thread_local"
-            )
-            try:
-                yield graph
-            finally:
-                graph.capture_end()
-        finally:
-            if was_collecting:
-                gc.enable()
-
-
-def _identify_graph(step: TracedGpuStep) -> Hashable:
-    """Return the key of a step's graph."""
-    # A graph reads addresses, and a callback may give a frozen parameter other memory.
-    return step, *(constant.data_ptr() for constant in step.constants)
 
 
 def _load(buffers: list[Tensor], values: list[Tensor], is_read: list[bool]) -> None:

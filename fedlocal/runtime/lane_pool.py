@@ -7,7 +7,9 @@ are returned in the order of the groups. So memory and timings may decide it.
 import gc
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
+from heapq import heappop, heappush
+from itertools import permutations
 from math import ceil, inf
 from typing import Any
 
@@ -15,15 +17,17 @@ import torch
 
 from fedlocal.rounds.client.monitors import TraceStatus
 from fedlocal.rounds.interfaces import TrainedGroup
-from fedlocal.runtime.lane import CaptureFailed, Lane
+from fedlocal.runtime.lane import Lane
 from fedlocal.runtime.round_parts import GroupTraining, Segment, SteppedGroup, make_contiguous
 from fedlocal.runtime.tracing.gpu_steps import TracedGpuStep
+from fedlocal.runtime.tracing.trace import shorten_error
 from fedlocal.runtime.tracing.traced_function import TracedFunction
+from fedlocal.utils.machine.cuda_graphs import CaptureFailed
 from fedlocal.utils.machine.device import measure_available_gpu_bytes
 from fedlocal.utils.machine.memory import is_out_of_memory
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import get_changed_rng_states, get_global_rng_states
-from fedlocal.vectors.trees import Tree, leaves, take, tree_map
+from fedlocal.vectors.trees import Tree, leaves, take
 
 log = get_logger(__name__)
 
@@ -35,7 +39,7 @@ _GROUPS_PER_LANE = 2
 # which rounds differently, if its workspace does not fit.
 _MEMORY_SHARE = 0.5
 # Steps of each lane that are timed, and the gain for which more lanes are taken.
-_TIMED_STEPS = 4
+_TIMED_STEPS = 8
 _MIN_GAIN = 1.03
 # Multiple of the difference between two runs on one lane that a run beside others may have.
 _ROUNDING_MARGIN = 16
@@ -107,21 +111,22 @@ class LanePool:
 
     def _retreat(self, error: Exception) -> bool:
         """Give up lanes or graphs after an error; return whether another attempt may succeed."""
-        is_capture = isinstance(error, CaptureFailed)
-        if len(self._lanes) > 1 and is_out_of_memory(error):
-            self._limit_lanes(len(self._lanes) // 2)
-            return True
-        if is_capture:
-            # An error of the step itself is raised again when it runs without a graph.
-            log.warning(
-                "the local step could not be captured as a CUDA graph, and runs without one: %s",
-                error,
-            )
-            self.obstacle = str(error)
-            self._has_failed = True
-            self._limit = 1
-            self._lanes = [Lane(self._device)]
-        return is_capture
+        if len(self._lanes) > 1:
+            # Any other error is repeated on one lane, so that the lanes do not change its effect.
+            self._limit_lanes(len(self._lanes) // 2 if is_out_of_memory(error) else 1)
+            if not isinstance(error, CaptureFailed) or is_out_of_memory(error):
+                return True
+        if not isinstance(error, CaptureFailed):
+            return False
+        # An error of the step itself is raised again when it runs without a graph.
+        self.obstacle = shorten_error(error)
+        log.warning(
+            "the local step could not be captured as a CUDA graph, and runs without one: %s",
+            self.obstacle,
+        )
+        self._has_failed = True
+        self._lanes = [Lane(self._device)]
+        return True
 
     def _limit_lanes(self, count: int) -> None:
         """Use at most this many lanes for the rest of the run."""
@@ -140,40 +145,41 @@ class LanePool:
     def _deal(self, tasks: list[Task], lanes: list[Lane]) -> Generator[SteppedGroup]:
         """Give each idle lane the next group, and yield the groups in order after their steps.
 
-        Lanes take turns to launch a few steps, so the host finds a lane idle at about the point at
-        which the GPU does, without asking it.
+        The lane that has launched the fewest steps has the next turn. So the host finds a lane idle
+        at about the point at which the GPU does, without asking it.
         """
         idle = deque(lanes)
-        busy = deque[tuple[int, Lane, Generator[None, None, SteppedGroup]]]()
+        # A heap of the lanes' times in steps, with each one's group and its remaining turns.
+        busy: list[tuple[int, int, Lane, Generator[int, None, SteppedGroup]]] = []
         stepped: dict[int, SteppedGroup] = {}
-        begun = yielded = 0
+        begun = yielded = now = 0
         # One lane would gain nothing from beginning a group before the last one has ended.
         window = _GROUPS_PER_LANE * len(lanes) - 1
         try:
             while yielded < len(tasks):
                 if idle and begun < min(len(tasks), yielded + window):
+                    index = begun
                     lane = idle.popleft()
-                    busy.appendleft((begun, lane, self._run_on_lane(tasks[begun](), lane)))
+                    turns = self._run_on_lane(tasks[index](), lane)
                     begun += 1
                 elif yielded in stepped:
                     yield stepped.pop(yielded)
                     yielded += 1
                     continue
-                index, lane, turns = busy[0]
+                else:
+                    now, index, lane, turns = heappop(busy)
                 try:
-                    next(turns)
-                    busy.rotate(-1)
+                    heappush(busy, (now + next(turns), index, lane, turns))
                 except StopIteration as stop:
                     stepped[index] = stop.value
-                    busy.popleft()
                     idle.append(lane)
         finally:
-            for _, lane, _ in busy:
+            for lane in {*lanes} - {*idle}:
                 lane.join()
 
     def _run_on_lane(
         self, training: GroupTraining, lane: Lane
-    ) -> Generator[None, None, SteppedGroup]:
+    ) -> Generator[int, None, SteppedGroup]:
         """Take all steps that a group's training asks for, yielding after each turn."""
         state = None
         while True:
@@ -183,7 +189,7 @@ class LanePool:
                 return stop.value
             state = yield from self._run_segment(segment, lane)
 
-    def _run_segment(self, segment: Segment, lane: Lane) -> Generator[None, None, Tree]:
+    def _run_segment(self, segment: Segment, lane: Lane) -> Generator[int, None, Tree]:
         """Take consecutive steps by replaying their graph if they have one; return the state."""
         # A step is traced for one memory layout, which is that of a lane's buffers.
         state, per_step, shared = make_contiguous(segment)
@@ -222,6 +228,8 @@ class LanePool:
         self._checked_round = self._status.last_check_round
         if len(self._lanes) == 1:
             return [alone] if index == 0 else []
+        # Each check puts the group on another lane.
+        self._lanes.append(self._lanes.pop(0))
         together = [*self._deal(tasks[: max(len(self._lanes), index + 1)], self._lanes)]
         if difference := _measure_distance(together[index].local, alone.local):
             # Some kernels add in a varying order.
@@ -238,17 +246,19 @@ class LanePool:
 
     def _adjust_lanes(self, groups: int) -> None:
         """Add or remove lanes for rounds of this many groups, by the free memory and by timing."""
-        first = self._lanes[0]
-        if not first.buffer_bytes:
+        largest = max(self._lanes, key=lambda lane: lane.buffer_bytes)
+        if not largest.buffer_bytes:
             return
         # A group that has begun holds its state before and after the steps.
-        lane_bytes = first.pool_bytes + (1 + 2 * _GROUPS_PER_LANE) * first.buffer_bytes
+        lane_bytes = largest.pool_bytes + (1 + 2 * _GROUPS_PER_LANE) * largest.buffer_bytes
         affordable = int(_MEMORY_SHARE * measure_available_gpu_bytes(self._device) / lane_bytes)
-        count = max(1, min(self._limit, groups, affordable))
-        del self._lanes[count:]
-        while len(self._lanes) < count:
+        self._limit_lanes(max(1, min(self._limit, affordable)))
+        while len(self._lanes) < min(self._limit, groups):
             self._lanes.append(Lane(self._device))
-            self._lanes[-1].copy_first_graph(first)
+        # A capture waits for the GPU, which the rounds between the checks should not.
+        for lane, other in permutations(self._lanes, 2):
+            lane.copy_graphs(other)
+        count = len(self._lanes)
         if self._needs_timing and count > 1:
             self._needs_timing = False
             if (fastest := self._find_fastest_count(groups)) < count:
@@ -272,10 +282,10 @@ class LanePool:
         for _ in range(2):
             start, end = (self._cuda.Event(enable_timing=True) for _ in range(2))
             start.record()
-            for lane in self._lanes[:count] * _TIMED_STEPS:
-                lane.start_trial_step()
-            for lane in self._lanes[:count]:
-                lane.join()
+            with ExitStack() as joins:
+                for lane in self._lanes[:count]:
+                    joins.callback(lane.join)
+                    lane.start_trial(_TIMED_STEPS)
             end.record()
             end.synchronize()
             times.append(start.elapsed_time(end))
@@ -283,10 +293,11 @@ class LanePool:
 
 
 def _measure_distance(one: Tree, other: Tree) -> float:
-    """Return the largest difference between two trees; equal entries and pairs of NaN have none."""
-
-    def subtract(a: torch.Tensor, b: torch.Tensor) -> float:
-        differs = (a != b) & ~(a.isnan() & b.isnan())
-        return float(torch.where(differs, a.double() - b.double(), 0).nan_to_num(inf).norm())
-
-    return max(leaves(tree_map(subtract, one, other)))
+    """Return the largest distance between two trees' tensors; equal entries and NaNs have none."""
+    distance = 0.0
+    for a, b in zip(leaves(one), leaves(other), strict=True):
+        if not a.equal(b):
+            differs = (a != b) & ~(a.isnan() & b.isnan())
+            gaps = a[differs].double() - b[differs].double()
+            distance = max(distance, float(gaps.nan_to_num(inf).norm()))
+    return distance
