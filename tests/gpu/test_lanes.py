@@ -176,7 +176,7 @@ def test_unkeyed_randomness_uses_one_lane(gpu):
 
 def test_lanes_are_added_only_with_headroom(gpu, monkeypatch):
     lanes = []
-    for room in (1, 4, 100):
+    for room in (1, 10, 100):
         gpu.reset()
         monkeypatch.setattr(lane_pool, "measure_available_gpu_bytes", lambda _, n=room: n * 20_000)
         lanes.append(count_lanes(train(6, rounds=1)))

@@ -8,7 +8,7 @@ import torchvision
 from torch import nn
 
 import strategies
-from fedlocal import Evaluate, models
+from fedlocal import Evaluate, Vmapped, models
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.objective import construction
@@ -48,7 +48,9 @@ def first_round(model):
     clients = [(torch.randn(BATCH, *IMAGE), torch.randint(10, (BATCH,)))] * CLIENTS
     method = Algorithm(strategies.fedavg(0.01, STEPS), 1000, BATCH, 1.0, 0)
     observation = Observation(Evaluate(every=1000))
-    sim = prepare(Problem(model, clients), method, Environment(device="gpu"), observation)
+    sim = prepare(
+        Problem(model, clients), method, Environment(Vmapped(lanes=1), "gpu"), observation
+    )
     return sim, run_single_round(sim, init_run_state(sim))[0]
 
 
@@ -118,3 +120,14 @@ def test_groups_fit_into_a_third_of_the_memory(gpu):
     assert sim.runner.about.startswith("chunked")
     (pool,) = {graph.pool for graph in gpu.graphs}
     assert gpu.total_memory / 9 < pool.size[0] <= gpu.total_memory / 3
+
+
+@pytest.mark.parametrize(("clients", "is_captured"), [(4, False), (5, True)])
+def test_the_steps_of_all_clients_count_toward_a_graph(gpu, clients, is_captured):
+    data = [(torch.randn(4, 3), torch.arange(4) % 2)] * clients
+    method = Algorithm(strategies.fedavg(0.1, 2), 50)
+    sim = prepare(
+        Problem(nn.Linear(3, 2), data), method, Environment(Vmapped(1), "gpu"), Observation()
+    )
+    run_single_round(sim, init_run_state(sim))
+    assert ("captured as a CUDA graph" in sim.runner.about) == is_captured

@@ -39,7 +39,7 @@ def test_the_traces_do_not_grow_with_a_large_client(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "stack", [loop._to_index_tensor, lambda one, like: groups._pad_and_stack([one], like)]
+    "stack", [loop._to_index_tensor, lambda one, _: groups._pad_and_stack([one])]
 )
 def test_a_batch_that_all_steps_share_is_held_once(stack):
     held = stack(np.broadcast_to(np.arange(5), (7, 5)), torch.zeros(1))

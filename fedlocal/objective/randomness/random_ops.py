@@ -42,7 +42,9 @@ class KeyedStream:
         # Wrap into the signed 64-bit range, as an overflow would.
         offset = (self._calls * GOLDEN + 2**63) % 2**64 - 2**63
         stream = _mix_bits(self._key + offset)
-        bits = _mix_bits(stream + (index + 1) * GOLDEN)
+        # ~index is -(index + 1). Without a bitwise operation, torch's compiler multiplies the sizes
+        # with GOLDEN as unbounded integers, and then fails to convert them to int64.
+        bits = _mix_bits(stream - ~index * GOLDEN)
         if self._second_key is not None:
             bits = torch.where(self._second_key == 0, bits, _mix_bits(bits ^ self._second_key))
         return _shift_right_unsigned(bits, 11)
@@ -114,9 +116,7 @@ class TrimmedStream(KeyedStream):
                 places = places // self._length * self._context + places % self._length
                 size = size // self._length * self._context
             elements = elements[..., None] * size + places
-        # Without a bitwise operation, torch's compiler multiplies the sizes with GOLDEN as
-        # unbounded integers, and then fails to convert them to int64.
-        return elements | 0
+        return elements
 
 
 def _choose_sampling_dtype(dtype: torch.dtype) -> torch.dtype:

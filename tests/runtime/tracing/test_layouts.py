@@ -9,6 +9,8 @@ from torch import nn
 from torch.nn import functional as F
 
 from fedlocal import Loop, Vmapped, simulate
+from fedlocal.runtime.tracing import backends, layouts
+from fedlocal.runtime.tracing.trace import trace_function
 from strategies import fedavg
 from tests.support.runtime.convolutions import measure_errors, optimize, with_gradients
 from tests.support.usercode import plain
@@ -95,3 +97,56 @@ def test_a_model_that_views_its_images_equals_the_plain_runtime(clients_per_batc
         ]
     )
     assert (recorded - exact).abs().max() < 1e-6
+
+
+@pytest.mark.parametrize("norm", [nn.Identity(), nn.GroupNorm(2, 4), nn.BatchNorm2d(4)], ids=str)
+def test_a_step_for_a_gpus_compiler_convolves_channels_last(norm):
+    first, second = nn.Conv2d(3, 4, 3), nn.Conv2d(4, 2, 3)
+    model = nn.Sequential(first, norm, nn.ReLU(), second, nn.Flatten(), nn.Linear(8, 1)).double()
+    buffers = dict(model.named_buffers())
+    names, weights = zip(*model.named_parameters(), strict=True)
+
+    def compute_loss(weights, x):
+        copies = {name: one.clone() for name, one in buffers.items()}
+        named = dict(zip(names, weights, strict=True)) | copies
+        return torch.func.functional_call(model, named, x).square().sum()
+
+    arguments = tuple(one.detach() for one in weights), torch.randn(5, 3, 6, 6).double()
+    gradient = torch.func.grad(compute_loss)
+    graph = trace_function(gradient, arguments)[0]
+    layouts.use_channels_last(graph)
+    seen = []
+
+    class Watch(torch.fx.Interpreter):
+        def call_function(self, target, args, kwargs):
+            if "convolution" in str(target):
+                seen.extend(one for one in args if torch.is_tensor(one) and one.dim() == 4)
+            return super().call_function(target, args, kwargs)
+
+    found = Watch(graph).run(*arguments[0], arguments[1])
+    torch.testing.assert_close(tuple(found), gradient(*arguments), rtol=0, atol=1e-12)
+    assert len(seen) == 10
+    assert all(one.is_contiguous(memory_format=torch.channels_last) for one in seen)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("clients_per_batch", [1, 2])
+@pytest.mark.parametrize("norm", [nn.GroupNorm(2, 4), nn.BatchNorm2d(4)], ids=["group", "batch"])
+def test_the_compiler_takes_a_channels_last_step(monkeypatch, norm, clients_per_batch):
+    hoist = backends.hoist_ops_before_concats
+    # A CPU's step gets the rewriting of a GPU's.
+    monkeypatch.setattr(
+        backends, "hoist_ops_before_concats", lambda g: layouts.use_channels_last(g) or hoist(g)
+    )
+    layers = nn.Conv2d(3, 4, 3), norm, nn.ReLU(inplace=True), nn.MaxPool2d(2), nn.Conv2d(4, 2, 3)
+    model = nn.Sequential(*layers, nn.Flatten(), nn.Dropout(0.2), nn.Linear(8, 3)).double()
+    clients = [(torch.randn(6, 3, 10, 10).double(), torch.arange(6) % 3) for _ in range(2)]
+    runtimes = Vmapped(clients_per_batch, program="compiled"), Loop()
+    ours, expected = (
+        simulate(model, clients, fedavg(0.1, 2), 2, 4, runtime=one) for one in runtimes
+    )
+    assert ours.executor.endswith("local steps compiled")
+    torch.testing.assert_close(
+        ours.model.state_dict(), expected.model.state_dict(), rtol=0, atol=1e-12
+    )

@@ -200,16 +200,24 @@ def test_a_compiler_is_given_frozen_parameters():
 
 
 @pytest.mark.parametrize(
-    ("device", "groups", "compiles"),
-    [("cpu", 1, False), ("cpu", 2, False), ("meta", 1, False), ("meta", 2, True)],
+    ("device", "groups", "calls", "compiles"),
+    [
+        ("cpu", 1, 10**12, False),
+        ("cpu", 2, 10**12, False),
+        ("meta", 1, 10**12, True),
+        ("meta", 2, 10**12, True),
+        ("meta", 1, 10**5, False),
+    ],
 )
-def test_convolutions_are_left_to_the_libraries(device, groups, compiles, monkeypatch):
+def test_convolutions_are_compiled_in_long_runs_on_a_gpu(
+    device, groups, calls, compiles, monkeypatch
+):
     monkeypatch.setattr(program, "compile_graph", lambda graph, inputs: graph.forward)
     monkeypatch.setattr(program, "can_compile", lambda: True)
     weight = torch.rand(4, 4 // groups, 3, 3, device=device)
     x = torch.rand(2, 4, 8, 8, device=device)
-    graph = trace_function(lambda x: nn.functional.conv2d(x, weight, groups=groups), (x,))[0]
-    finish = program.BackendSelector("auto", 10**12)
+    graph = trace_function(lambda x: torch.conv2d(x, weight, groups=groups).relu(), (x,))[0]
+    finish = program.BackendSelector("auto", calls)
     finish(graph, [x])
     assert finish.has_compiled == compiles
 
