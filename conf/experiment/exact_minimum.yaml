@@ -13,6 +13,7 @@ stop_at_steps: false   # Scaffnew takes as many rounds as the others
 batch_size: 0
 batch_order: round
 dtype: float64
+evaluate: {every: "${default_interval:${rounds},100}"}   # 100 points, whatever they cost
 checkpoint: {every: "${rounds}"}
 extensions:
   minimum:

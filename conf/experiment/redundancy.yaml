@@ -12,6 +12,7 @@ K: 8
 H: 20
 steps: 1000
 batch_order: round
+evaluate: {every: "${default_interval:${rounds},100}"}   # also with small batches
 diagnostics: [gradient_diversity]
 hydra:
   sweeper:

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
+from fedlocal.api.evaluation_interval import fill_default_interval
 from fedlocal.api.method_protocol import (
     apply_data_attack,
     check_method_subclass,
@@ -182,9 +183,9 @@ def prepare_method_simulation(
     sim.faults.share(len(clients))
     check_clock_fits_client_count(sim.clock, len(clients))
     sim = adapt_fitted_clock_to_run(sim)
-    return _resolve_monitored_metrics(
-        apply_data_attack(sim), observation.checkpoint or Checkpointing()
-    )
+    checkpoint = observation.checkpoint or Checkpointing()
+    sim = _resolve_monitored_metrics(apply_data_attack(sim), checkpoint)
+    return fill_default_interval(sim, algorithm, data)
 
 
 def _check_gradient_accumulation(sim: MethodSimulation) -> None:

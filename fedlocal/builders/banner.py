@@ -110,7 +110,7 @@ def _describe_evaluation_token_counts(job: Job, choices: Mapping[str, str]) -> t
     sets = {"training": sim.train, "test": sim.test, "validation": sim.validation}
     sizes = {name: one.y for name, one in sets.items() if one is not None}
     windows = ", ".join(f"{len(y):,} {name}" for name, y in sizes.items())
-    count = -(-sim.rounds // sim.evaluate.every)
+    count = -(-sim.rounds // sim.evaluate.interval)
     return (
         f"{format_count(count, 'evaluation')} of {sum(y.numel() for y in sizes.values()):,} tokens"
         f"{'' if count == 1 else ' each'}: {windows} windows"

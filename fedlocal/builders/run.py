@@ -34,6 +34,7 @@ from fedlocal.builders.definition import (
     build_scoring,
     fill_evaluation_defaults,
 )
+from fedlocal.builders.evaluation_interval import fill_evaluation_interval
 from fedlocal.builders.image_format import infer_image_format
 from fedlocal.builders.initial_weights import check_scored_examples
 from fedlocal.builders.job import Engine, Job
@@ -59,7 +60,6 @@ from fedlocal.builders.preprocessing import (
 )
 from fedlocal.builders.run_length import (
     check_clock_adds_no_rounds,
-    fill_evaluation_interval,
     list_horizons_in_rounds,
     set_rounds,
 )
@@ -249,7 +249,7 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
     draft = build_column_metadata_template(dataset) if algorithm.privacy and dataset.learnt else ""
     with privacy_leaks.write_draft_on_refusal(draft, folder):
         sim = prepare_simulation(problem, algorithm, environment, observation)
-    sim = fill_evaluation_interval(cfg, sim)
+    sim = fill_evaluation_interval(cfg, sim, problem)
     cfg.batch_order = sim.batch_order
     cfg.goal.metric = cfg.goal.metric or sim.goal.metric
     if algorithm.privacy and sim.max_steps and OmegaConf.is_interpolation(cfg, "rounds"):

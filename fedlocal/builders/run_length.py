@@ -12,14 +12,11 @@ from dataclasses import replace
 from math import ceil
 from typing import Any
 
-import numpy as np
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.methods.method import Method
-from fedlocal.methods.simulation import AnySimulation, MethodSimulation
-from fedlocal.rounds.cohorts.cohort import compute_relative_speeds, compute_scheduled_steps
-from fedlocal.rounds.goal import COST_FIELDS, is_budget_goal
-from fedlocal.rounds.metrics import LOCAL_LOSS
+from fedlocal.rounds.cohorts.cohort import compute_relative_speeds
+from fedlocal.rounds.goal import is_budget_goal
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.settings.known_keys import (
     BY_STEPS_KEY,
@@ -49,9 +46,6 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-# Local steps between the evaluations of a run that patience or a budget ends. Every round would
-# make patience stop far too early at a small H.
-_STEPS_PER_EVALUATION = 50
 _SCHEDULE_GROUPS = ("rate", "outer_rate")
 
 # `Period.steps_in`: the local steps in a number of rounds, or None if they are unknown.
@@ -220,39 +214,13 @@ def choose_limits(cfg: DictConfig, method: Strategy | Method) -> tuple[int, int 
     return max(cfg.steps, cfg.rounds) if is_open else cfg.rounds, cfg.steps
 
 
-def fill_evaluation_interval(cfg: DictConfig, sim: AnySimulation) -> AnySimulation:
-    """Return a run that has a goal with an interval that its limit of rounds does not decide."""
-    # A server builds its run again when it knows the sites' sizes.
-    awaits_sizes = "own" in cfg.dataset and not cfg.dataset.get("sizes")
-    written: Any = OmegaConf.to_container(cfg.evaluate, resolve=False)
-    is_default = "default_interval:" in str(written.get("every"))
-    if awaits_sizes or not (is_default and sim.goal.is_set):
-        return sim
-    every = 1
-    if sim.goal.target is None or sim.goal.column in (*COST_FIELDS, LOCAL_LOSS):
-        every = _count_first_rounds(sim, _STEPS_PER_EVALUATION)
-    cfg.evaluate.every = every
-    return replace(sim, evaluate=replace(sim.evaluate, every=every))
-
-
-def _count_first_rounds(sim: AnySimulation, steps: int) -> int:
-    """Return the rounds that take a run's first steps; by its first round, if they are unknown."""
-    clients = np.arange(len(sim.clients))
-    if isinstance(sim, MethodSimulation):
-        return ceil(steps / sim.data.count_steps(int(sim.clients.sizes.argmax()), 0, sim.seed))
-    period = sim.strategy.period
-    if period.steps_in(1) is not None:
-        return _count_rounds_for_steps(period, steps)
-    return ceil(steps / compute_scheduled_steps(sim, period.init(), 0, clients).max())
-
-
 def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
     """Warn if a run that states no length takes other steps than the default of `steps`."""
     if cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds") or strategy.rounds:
         return
     period = strategy.period
     if period.steps_in(1) is not None:
-        differs = _count_rounds_for_steps(period, cfg.steps) != cfg.rounds
+        differs = count_rounds_for_steps(period, cfg.steps) != cfg.rounds
     else:
         is_adaptive = any(type(one) is AdaComm for one in iter_nested_periods(period))
         differs = is_adaptive and cfg.steps > cfg.rounds > 1
@@ -263,7 +231,8 @@ def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
         )  # fmt: skip
 
 
-def _count_rounds_for_steps(period: Period, steps: int) -> int:
+def count_rounds_for_steps(period: Period, steps: int) -> int:
+    """Return the rounds in which a period whose steps are known in advance takes `steps`."""
     steps_in: Any = period.steps_in
     return bisect_left(range(steps), steps, key=steps_in)
 

@@ -24,6 +24,7 @@ from fedlocal.jobs.provenance import (
     load_origin,
 )
 from fedlocal.migrations.rules import SPLIT_RULE, has_all_keys
+from fedlocal.migrations.settings import restore_default_interval
 from fedlocal.settings.compose import ComposedConfig, compose_overrides
 from fedlocal.settings.errors import ConfigError
 from fedlocal.settings.hydra_state import imitate_job
@@ -31,6 +32,8 @@ from fedlocal.settings.known_keys import (
     BY_STEPS_KEY,
     DECAY_STEPS_KEY,
     DEFAULT_HORIZONS,
+    INTERVAL_BY_COST,
+    INTERVAL_KEY,
     PUBLISHED_RECORD_KEY,
     Role,
     has_role,
@@ -209,6 +212,11 @@ def load_stored_settings(job: ComposedConfig, folder: Path) -> list[str] | None:
         delete_key(cfg, key)
     values = _select_kept_values(cfg, run, changes)
     loaded = {key: values[key] for key in _FITTED_HORIZONS if key in values}
+    if INTERVAL_BY_COST in (formula := str(written.get(INTERVAL_KEY))):
+        # The build would replace the formula, also where it gives the stored value.
+        cfg.evaluate.every = values.get(INTERVAL_KEY) or restore_default_interval(
+            formula, run.origin.versions["fedlocal"]
+        )
     # A stored value may differ from the setting that it refers to.
     for key, value in [*values.items()] * 2:
         if key in loaded or not _is_stored_value(cfg, key, value):
@@ -276,7 +284,7 @@ def _select_kept_values(cfg: DictConfig, run: StoredRun, changes: Sequence[str])
     """Return the stored values that a resumed run keeps: all that follow from none of `changes`."""
     derived = [*changes, STRICT_KEY, "checkpoint.keep", "baselines"]
     if any(key.startswith("goal.") for key in changes):
-        derived += ["goal", "evaluate.every"]
+        derived += ["goal", INTERVAL_KEY]
     if "dataset.own_client" in run.final:
         derived += SITE_REPORTED_KEYS
     if run.final["batch_order"] == "epoch" and cfg.batch_order == "auto":

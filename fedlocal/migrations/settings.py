@@ -361,8 +361,17 @@ def complete_first_snapshot(snapshot: Content, sweep_record: Path) -> Content:
         return snapshot
     text = snapshot["files"]["config.yaml"].replace("\nbatch_order: auto", "\nbatch_order: round")
     text = text.replace("\nstop_at_steps: null", "\nstop_at_steps: false")
-    text = text.replace("${default_interval:", "${ceil_div:")
+    text = text.replace("${default_interval_by_cost:", "${ceil_div:")
     return snapshot | {"files": snapshot["files"] | {"config.yaml": text}, "shares_hold_out": False}
+
+
+def restore_default_interval(formula: str, version: str) -> str:
+    """Return the default of `evaluate.every` for a run that `version` began.
+
+    Up to 0.11, the cost of the evaluations did not matter.
+    """
+    is_earlier = parse_release(version) < (0, 12)
+    return formula.replace("_by_cost:", ":") if is_earlier else formula
 
 
 def read_call_settings(folder: Path, load_record: Callable[[Path], Any]) -> Mapping[str, str]:

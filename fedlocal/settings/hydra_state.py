@@ -125,6 +125,8 @@ RESOLVERS: dict[str, Callable[..., Any]] = {
     "ceil_div": lambda a, b: ceil(_divide_exactly(a, b)),
     # The same, as a default that a run with a goal replaces.
     "default_interval": lambda rounds, count: -(-rounds // count),
+    # The same, which a run also replaces if it cannot afford that many evaluations.
+    "default_interval_by_cost": lambda rounds, count: -(-rounds // count),
     # A size of images that the run of the initial weights may replace.
     "default_size": lambda size: size,
     "floor_div": lambda a, b: floor(_divide_exactly(a, b)),

@@ -61,6 +61,9 @@ DEFAULT_HORIZONS = {
     "rate.at": ["${ceil_div:${rounds},2}", "${ceil_div:${mul:3,${rounds}},4}"],
     "rate.shift": "${mul:${H},${rounds}}",
 }
+INTERVAL_KEY = "evaluate.every"
+# The resolver of that key whose value a run replaces by an interval that it can afford.
+INTERVAL_BY_COST = "default_interval_by_cost:"
 
 # Key of the run's record in a composed configuration. The summary stores it as `published`.
 PUBLISHED_RECORD_KEY = "_published_"
@@ -70,7 +73,7 @@ BASELINES = ("pooled", "local_only")
 # Keys and groups that set the number of local steps in a run.
 LENGTH_KEYS = ("rounds", "steps", "H", "period", "strategy.period")
 # Keys that depend on the number of rounds.
-SCHEDULE_KEYS = (*DEFAULT_HORIZONS, BY_STEPS_KEY, "rate.factor", "evaluate.every")
+SCHEDULE_KEYS = (*DEFAULT_HORIZONS, BY_STEPS_KEY, "rate.factor", INTERVAL_KEY)
 # A baseline of jobs in rounds or epochs has this key: for each job, its values of the above.
 MATCHED_JOBS = "baselines"
 # Keys of a sweep that its jobs do not get.
@@ -116,6 +119,11 @@ def read_top_level_names() -> tuple[tuple[str, ...], tuple[str, ...]]:
     chosen = [item for item in main.defaults if not isinstance(item, str)]
     groups = [str(name) for item in chosen for name in item if not str(name).startswith("override")]
     return tuple(str(key) for key in main if key not in ("defaults", "hydra")), tuple(groups)
+
+
+def is_default_interval(written: object) -> bool:
+    """Return whether the unresolved `evaluate.every` is a default, which a goal replaces."""
+    return "default_interval" in str(written)
 
 
 def is_builtin_target(target: object) -> bool:

@@ -120,7 +120,8 @@ def test_a_resume_keeps_the_fitted_schedule_and_its_rounds_replace_the_steps(cli
 @pytest.mark.parametrize(
     ("settings", "every"),
     [
-        ("", 50),
+        ("", 250),
+        ("checkpoint.best=validation_loss", 50),
         ("goal.target=0.9", 1),
         ("goal.target=0.9 goal.stop=false", 1),
         ("goal.target=0.9 evaluate.every=7", 7),

@@ -77,7 +77,7 @@ class RealOrderNodes(AsynchronousNodes, EventSource):
     dispatcher: Dispatcher
 
     def await_event(self, sim: Simulation, state: RunState) -> Event:
-        with self.count_training_bytes(sim.evaluate.every):
+        with self.count_training_bytes(sim.evaluate.interval):
             return self.dispatcher.await_event(sim, state, self.write_requests)
 
     def compute_scores(

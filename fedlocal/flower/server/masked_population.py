@@ -146,7 +146,7 @@ class MaskedNodes(FlowerNodes):
         shares = weights.cpu().double().numpy()
         shares = shares / shares.sum(1, keepdims=True)
         try:
-            with self.count_training_bytes(sim.evaluate.every):
+            with self.count_training_bytes(sim.evaluate.interval):
                 sums = self._exchange.sum(requests, write, shares, summands.shapes)
             means = summands.decode_means(sums, sim.start)
             failed = []

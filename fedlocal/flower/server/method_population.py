@@ -68,7 +68,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
         requests = self.create_requests(sim, state, [*messages], steps)
         positions = read_batch_positions(sim, state)
         write = partial(self._write_checked_requests, state, messages, positions=positions)
-        with self.count_training_bytes(sim.evaluate.every):
+        with self.count_training_bytes(sim.evaluate.interval):
             updates, _ = request_until_quorum(
                 sim, self.registry, "train", requests, write, read, self.min_nodes
             )
@@ -89,7 +89,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
         requests = self.create_requests(sim, state, ids)
         messages = dict.fromkeys(ids, model or EMPTY_PAYLOAD)
         write = partial(self._write_checked_requests, state, messages)
-        with self.count_evaluation_bytes(state.round_index, sim.evaluate.every):
+        with self.count_evaluation_bytes(state.round_index, sim.evaluate.interval):
             scores, _ = request_until_quorum(
                 sim, self.registry, "evaluate", requests, write, read, self.min_nodes
             )

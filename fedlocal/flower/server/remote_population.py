@@ -298,7 +298,7 @@ class FlowerNodes(RemoteSites):
         """Return the members' replies by client, and the clients that got the broadcast."""
         self.registry.check_stop()
         self.cache.clear()
-        with self.count_training_bytes(sim.evaluate.every):
+        with self.count_training_bytes(sim.evaluate.interval):
             return self._gather_replies("train", sim, state, plan, read, self.min_nodes)
 
     def _gather_replies(

@@ -26,12 +26,11 @@ from fedlocal.report.settings import (
     group_rows,
 )
 from fedlocal.runs.record.record import ATTRIBUTE_PREFIX, VARIABLE_PREFIX, RunRecord, load_record
-from fedlocal.settings.known_keys import BY_STEPS_KEY
+from fedlocal.settings.known_keys import BY_STEPS_KEY, INTERVAL_KEY
 
 type Records = Mapping[Path, RunRecord]
 
 LIMIT_KEYS = ("rounds", "steps")
-EVALUATE_EVERY = "evaluate.every"
 _ROUNDS_FORMULA = "${rounds}"
 _REFERS_TO_LENGTH = re.compile(r"\$\{(rounds|steps)}")
 # Settings that an extended run computes again, and that do not change its training.
@@ -200,9 +199,9 @@ def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun]
     note = (
         "runs that stopped at their goal are compared, although the limits on their length differ"
     )
-    intervals = dict.fromkeys(run.get_setting(EVALUATE_EVERY) for run in runs)
+    intervals = dict.fromkeys(run.get_setting(INTERVAL_KEY) for run in runs)
     if len(intervals) > 1:
-        note += f"; they checked the goal every {' or '.join(intervals)} rounds ({EVALUATE_EVERY})"
+        note += f"; they checked the goal every {' or '.join(intervals)} rounds ({INTERVAL_KEY})"
     return uncapped, [note]
 
 
@@ -263,7 +262,7 @@ def _has_ended_within_limit(run: FinishedRun, reference: FinishedRun) -> bool:
 
 def _remove_limits(run: FinishedRun) -> FinishedRun:
     # The default of evaluate.every depends on the length.
-    keys = [*LIMIT_KEYS, *[EVALUATE_EVERY] * (EVALUATE_EVERY not in run.stated)]
+    keys = [*LIMIT_KEYS, *[INTERVAL_KEY] * (INTERVAL_KEY not in run.stated)]
     stated = {key: text for key, text in run.stated.items() if key not in keys}
     return add_settings(run, dict.fromkeys(keys, ""))._replace(stated=stated)
 

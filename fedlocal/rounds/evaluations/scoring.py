@@ -63,7 +63,9 @@ class Evaluate:
     """Evaluation settings: the interval, and the numbers of examples and clients.
 
     Attributes:
-        every: Rounds between two evaluations; the last round is always evaluated.
+        every: Rounds between two evaluations; the last round is always evaluated. None is the
+            shortest interval with which the evaluations cost at most a quarter of training eight
+            clients, but leaves a run 20 of them. With a goal or a best round, None is 1.
         train_examples: Size of the fixed random subset on which the train loss is measured; 0 uses
             all examples.
         batch_size: Largest batch of an evaluation, which bounds its memory. A `DataLoader` keeps
@@ -79,7 +81,7 @@ class Evaluate:
         strict: Whether an error in a metric ends the run. If False, the metric's value stays empty.
     """
 
-    every: int = 1
+    every: int | None = None
     train_examples: int = 10_000
     batch_size: int = DEFAULT_BATCH_SIZE
     clients: bool | None = None
@@ -90,10 +92,10 @@ class Evaluate:
 
     def __post_init__(self) -> None:
         """Raise ValueError for a setting out of range."""
-        if self.every < 1 or self.batch_size < 1 or self.train_examples < 0:
+        if self.interval < 1 or self.batch_size < 1 or self.train_examples < 0:
             raise ValueError(
                 "evaluate.every and evaluate.batch_size must be >= 1 and train_examples >= 0, got"
-                f" {self.every}, {self.batch_size}, {self.train_examples}"
+                f" {self.interval}, {self.batch_size}, {self.train_examples}"
             )
         check_number("evaluate.client_fraction", self.client_fraction)
         if not 0 < self.client_fraction < 1:
@@ -103,6 +105,11 @@ class Evaluate:
             )
         check_integer("evaluate.client_limit", self.client_limit, 0, "; 0 evaluates all clients")
         check_integer("evaluate.fine_tune_steps", self.fine_tune_steps, 0)
+
+    @property
+    def interval(self) -> int:
+        """`every` as a number; the preparation of a run replaces None."""
+        return 1 if self.every is None else self.every
 
     def subset(self, x: Tensor, y: Tensor, held: Rows, seed: int) -> Examples:
         """Select the examples for the train loss; `held` indexes the clients' rows of x and y."""

@@ -89,6 +89,7 @@ def create_run_record(
         layers=model_description.layers,
         libraries=model_description.read_library_versions(),
         code=code,
+        evaluation_interval=sim.evaluate.interval,
     )
 
 

@@ -59,6 +59,7 @@ class RunRecord:
         built_ins: The digest of each file of `strategies/` and `partitions/` that a job may use.
         uncommitted: Those of these files that had uncommitted changes in a clone of fedlocal.
         superseded_rules: Names of the rules of `migrations.rules` that the run may have kept.
+        evaluation_interval: The rounds between two evaluations, which a resumed call keeps.
     """
 
     version: str
@@ -73,6 +74,7 @@ class RunRecord:
     built_ins: dict[str, str] = field(default_factory=dict)
     uncommitted: list[str] = field(default_factory=list)
     superseded_rules: Sequence[str] = ()
+    evaluation_interval: int = 1
 
 
 def save_record(folder: Path, record: RunRecord) -> None:
