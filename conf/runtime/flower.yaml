@@ -1,5 +1,7 @@
 _target_: fedlocal.flower.FlowerEngine
-supernodes: 2           # number of SuperNodes; each runs K / supernodes clients
+# Number of simulated SuperNodes, which divide the clients; null is one for each GPU that the job
+# may use, at most K, and two without a GPU.
+supernodes: null
 cpus: 1                 # CPU cores per SuperNode
 # GPUs per SuperNode; with 0.5, two SuperNodes share a GPU; null divides `device` equally.
 gpus: null

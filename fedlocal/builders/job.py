@@ -3,11 +3,12 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, Self, runtime_checkable
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from omegaconf import DictConfig
 
 from fedlocal.builders.data_function import DataFunction
 from fedlocal.builders.image_format import ImageFormat
@@ -32,6 +33,13 @@ class Engine(Protocol):
     @property
     def inner(self) -> Runtime:
         """Runtime of the clients in those processes."""
+        ...
+
+    def fill_defaults(self, cfg: DictConfig, sim: AnySimulation) -> Self:
+        """Return the engine with the settings that the run and the machine decide.
+
+        They are also written to `cfg`, so that the run stores them and a resume reuses them.
+        """
         ...
 
     def plan_node_devices(self, sim: AnySimulation) -> list[torch.device]:

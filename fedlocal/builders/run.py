@@ -280,7 +280,7 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
         num_redundant_examples=int(clients.sizes.sum()) - round(float(clients.counts.sum())),
         trackers=trackers if isinstance(trackers, list) else [trackers],
         callbacks=callbacks,
-        engine=engine,
+        engine=engine and engine.fill_defaults(cfg, sim),
         checkpoint=checkpoint,
         preparation=dataset.preparation,
         public_template=draft,

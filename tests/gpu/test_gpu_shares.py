@@ -72,7 +72,7 @@ def test_every_node_gets_a_share(machine, cards):
         engine = assign_gpus(Engine(nodes), "auto", CUDA)
         started, room = started_and_placed(engine)
         # No GPU has more actors than an equal division gives it.
-        assert started == nodes <= room < nodes + cards
+        assert started == min(nodes, engines.MAX_ACTORS) <= room < started + cards
         assert float(engine.environment[MEMORY_SHARE_VARIABLE]) == pytest.approx(
             1 / (room / cards + 1)
         )
@@ -238,7 +238,7 @@ GB = 1 << 30
 
 
 @pytest.mark.parametrize(("setting", "cards"), [("gpu", 4), ("gpu:2", 1)])
-@pytest.mark.parametrize(("worker", "per_card"), [(2 * GB, 10), (7 * GB, 3), (30 * GB, 1)])
+@pytest.mark.parametrize(("worker", "per_card"), [(3 * GB, 7), (7 * GB, 3), (30 * GB, 1)])
 def test_a_gpu_gets_the_workers_that_fit(setting, cards, worker, per_card, caplog):
     with fake_cuda.present(devices=4):
         engine = assign_gpus(

@@ -97,8 +97,8 @@ def test_a_node_may_report_nothing_or_anything(reported, shown):
 
 def test_the_first_line_names_the_devices_of_the_nodes(gpu, cli, engine_in_process):
     out = cli(*QUICK, "runtime=flower", "device=gpu").out
-    assert out.splitlines()[0].endswith(f"; device {GPU}; nodes: 2 on {GPU}")
-    assert out.count("nodes: ") == 1 and engine_in_process[0].gpus == 0.5
+    assert out.splitlines()[0].endswith(f"; device {GPU}; nodes: 1 on {GPU}")
+    assert out.count("nodes: ") == 1 and engine_in_process[0].gpus == 1
 
 
 def test_nodes_that_report_other_devices_get_a_further_line(

@@ -171,3 +171,14 @@ def test_only_the_states_of_the_cohort_move(gpu):
     assert max(many[:2]) < 10 * 3 + 10
     assert many[:2] == pytest.approx(few[:2], abs=1)
     assert many[2] < 1.5 * few[2]
+
+
+def test_a_node_trains_its_clients_on_lanes(gpu):
+    def train(lanes):
+        runtime = Vmapped(1, program="recorded", lanes=lanes)
+        method = strategy_of("vrl_sgd")
+        sim = ragged.simulation(method, runtime, rounds=3, dtype=torch.float32, device="gpu")
+        return Rig(sim, 1).run()[1].server.anchor.cpu(), sim.runner.about
+
+    (alone, _), (together, execution) = train(1), train(3)
+    assert "on 3 lanes" in execution and together.equal(alone)

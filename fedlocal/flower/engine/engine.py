@@ -27,6 +27,11 @@ from fedlocal.flower.host.process_groups import open_subprocess_group
 # Number of lines of a failed run's log in its error.
 LOG_TAIL_LINES = 40
 
+# Default number of nodes where no GPUs decide it.
+NODES_WITHOUT_GPU = 2
+# Flower serves each actor from a thread of a default `ThreadPoolExecutor`; further actors idle.
+MAX_ACTORS = 32
+
 # Attempts to find a free port.
 PORT_ATTEMPTS = 3
 
@@ -73,19 +78,20 @@ class Engine:
 
     Attributes:
         supernodes: Number of nodes. Each node has a partition-id, and any actor may serve any node.
+            None selects a number that suits the device of fedlocal's job, and two for other apps.
         cpus: CPU cores that Ray reserves per actor, which determines the number of actors.
         gpus: GPUs that Ray reserves per actor. With 0.25 four actors share one GPU, and with 0 the
             actors see no GPU. None selects a share that suits the device of fedlocal's job, and 0
             for other apps.
     """
 
-    supernodes: int = 2
+    supernodes: int | None = NODES_WITHOUT_GPU
     cpus: int = 1
     gpus: float | None = None
 
     def __post_init__(self) -> None:
         """Raise ValueError for an engine without nodes, or nodes without a core."""
-        if self.supernodes < 1:
+        if self.supernodes is not None and self.supernodes < 1:
             raise ValueError(f"supernodes must be >= 1, got {self.supernodes}")
         if self.cpus < 1 or self.cpus != int(self.cpus):
             raise ValueError(f"cpus must be a whole number >= 1, got {self.cpus}")
@@ -93,6 +99,11 @@ class Engine:
             raise ValueError(
                 f"gpus must be >= 0, got {self.gpus}; 0.5 lets two nodes share one GPU"
             )
+
+    @property
+    def num_nodes(self) -> int:
+        """The number of nodes that the engine starts."""
+        return self.supernodes or NODES_WITHOUT_GPU
 
     def federation_config(self) -> str:
         """Return the value of `flwr run --federation-config`."""
@@ -120,8 +131,8 @@ class PlacedEngine(Engine):
 
 
 def choose_num_ray_actors(engine: Engine) -> int:
-    """Return how many Ray actors fit on the usable CPU cores, from 1 to the number of nodes."""
-    return max(1, min(engine.supernodes, _count_usable_cores() // int(engine.cpus)))
+    """Return how many Ray actors can work at once, from 1 to the number of nodes."""
+    return max(1, min(engine.num_nodes, MAX_ACTORS, _count_usable_cores() // int(engine.cpus)))
 
 
 def _format_federation_config(engine: Engine, num_actors: int) -> str:
@@ -129,7 +140,7 @@ def _format_federation_config(engine: Engine, num_actors: int) -> str:
     # Ray fills all cores with actors, so it is given only those that the actors need.
     cpus = int(engine.cpus)
     return (
-        f"num-supernodes={engine.supernodes} client-resources-num-cpus={cpus}"
+        f"num-supernodes={engine.num_nodes} client-resources-num-cpus={cpus}"
         f" client-resources-num-gpus={float(engine.gpus or 0)}"
         f" init-args-num-cpus={num_actors * cpus}"
     )

@@ -1,4 +1,4 @@
-"""Estimate the GPU memory of the engine's processes, and assign GPUs to Ray's actors."""
+"""Fit the engine to the GPUs: choose the nodes, estimate their memory, and place Ray's actors."""
 
 import gc
 import os
@@ -8,7 +8,13 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from fedlocal.flower.engine.engine import Engine, PlacedEngine, choose_num_ray_actors
+from fedlocal.flower.engine.engine import (
+    MAX_ACTORS,
+    NODES_WITHOUT_GPU,
+    Engine,
+    PlacedEngine,
+    choose_num_ray_actors,
+)
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.objective.checks.dry_run import TRIAL_SEED
 from fedlocal.objective.gradients import Batch
@@ -58,6 +64,21 @@ class GpuMemoryEstimate(NamedTuple):
         return max(1, (gpu_bytes - self.non_worker_bytes) // self.worker_bytes)
 
 
+def choose_num_nodes(
+    engine: Engine, device_setting: str, device: torch.device, num_clients: int
+) -> int:
+    """Return the default number of nodes: one for each GPU, or for each stated share of a GPU.
+
+    Only the GPUs that the job may use count; see `assign_gpus` for the arguments.
+    """
+    if device.type == "mps":
+        return 1
+    if not count_gpus(device) or engine.gpus == 0:
+        return NODES_WITHOUT_GPU
+    num_gpus = 1 if _is_pinned(device_setting) else count_gpus(device)
+    return max(1, min(num_clients, _count_shares(num_gpus, engine.gpus or 1)))
+
+
 def assign_gpus(
     engine: Engine,
     device_setting: str,
@@ -86,15 +107,23 @@ def assign_gpus(
         # On a Mac all actors and the server use its one GPU.
         share = process_share / (actors + 1)
         shared = {MEMORY_SHARE_VARIABLE: str(share)} if device.type == "mps" else {}
-        return PlacedEngine(engine.supernodes, engine.cpus, 0.0, actors, 0, shared)
+        return PlacedEngine(engine.num_nodes, engine.cpus, 0.0, actors, 0, shared)
     is_assigned = ":" not in device_setting and read_assigned_gpu() is not None
-    is_pinned = is_assigned or ":" in device_setting
+    is_pinned = _is_pinned(device_setting)
     usable = (
         [device] if is_pinned else [torch.device(device.type, index) for index in range(num_gpus)]
     )
     # Ray gives all GPUs the same number of actors, and does not say which has the server.
     total_bytes = min(map(get_gpu_memory_budget, usable)) if needs else 0
     if gpus is None:
+        if actors < min(engine.num_nodes, len(usable), MAX_ACTORS):
+            log.warning(
+                "Flower's engine uses %d of the %d GPUs, because each worker needs"
+                " runtime.cpus=%d of the job's CPU cores",
+                actors,
+                len(usable),
+                engine.cpus,
+            )
         per_gpu = ceil(actors / len(usable))
         if needs is not None:
             per_gpu = _limit_actors_by_memory(per_gpu, total_bytes, needs)
@@ -110,10 +139,9 @@ def assign_gpus(
             log.warning("runtime.gpus=%s counts as 1: all nodes use device=%s", gpus, str(device))
         gpus = min(gpus, 1.0)
         num_gpus = 1
-    # A share lies within one GPU. Flower would start more actors, and wait for them forever.
-    actors_per_gpu = int(1 / gpus)
-    actors = min(actors, num_gpus * actors_per_gpu if actors_per_gpu else num_gpus // int(gpus))
-    sharing = min(actors, actors_per_gpu or 1)
+    # Flower would start more actors, and wait for them forever.
+    actors = min(actors, _count_shares(num_gpus, gpus))
+    sharing = min(actors, _count_shares(1, gpus) or 1)
     # The server takes a share of the first GPU, too.
     memory_share = min(gpus, 1 / (sharing + 1))
     if needs is not None:
@@ -136,7 +164,21 @@ def assign_gpus(
         environment |= ALL_GPUS_VISIBLE_ENV
     if is_assigned:
         environment |= GpuShare(device.index, process_share * memory_share).to_environment()
-    return PlacedEngine(engine.supernodes, engine.cpus, gpus, actors, num_gpus, environment)
+    return PlacedEngine(engine.num_nodes, engine.cpus, gpus, actors, num_gpus, environment)
+
+
+def _is_pinned(device_setting: str) -> bool:
+    """Return whether a job has only one GPU: that of an index, or one that a sweep has assigned."""
+    return ":" in device_setting or read_assigned_gpu() is not None
+
+
+def _count_shares(num_gpus: int, share: float) -> int:
+    """Return how many actors with this share the GPUs hold. A fraction lies within one GPU.
+
+    >>> _count_shares(3, 0.4), _count_shares(3, 1), _count_shares(3, 2)
+    (6, 3, 1)
+    """
+    return num_gpus * int(1 / share) if share < 1 else int(num_gpus // share)
 
 
 def _limit_actors_by_memory(requested_actors: int, gpu_bytes: int, needs: GpuMemoryEstimate) -> int:

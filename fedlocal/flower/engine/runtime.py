@@ -4,15 +4,16 @@ import re
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 import torch
 from flwr.app import UserConfig
+from omegaconf import DictConfig
 
 from fedlocal.builders.job import Job
 from fedlocal.flower.engine.engine import (
@@ -22,7 +23,7 @@ from fedlocal.flower.engine.engine import (
     TooBusy,
     check_operating_system,
 )
-from fedlocal.flower.engine.gpus import assign_gpus, estimate_gpu_memory
+from fedlocal.flower.engine.gpus import assign_gpus, choose_num_nodes, estimate_gpu_memory
 from fedlocal.flower.engine.shared import SharedEngine
 from fedlocal.flower.protocol.transport import WAITING_NOTICE
 from fedlocal.flower.secure.maskable import check_site_count, check_supports_secure_aggregation
@@ -102,11 +103,19 @@ class FlowerEngine(Engine):
         if is_inside_hydra_job():
             check_operating_system()
 
+    def fill_defaults(self, cfg: DictConfig, sim: AnySimulation) -> Self:
+        """Return the engine with its number of nodes, and state a default number in `cfg`."""
+        if self.supernodes is not None:
+            return self
+        count = choose_num_nodes(self, cfg.device, get_device(sim), len(sim.clients))
+        cfg.runtime.supernodes = count
+        return replace(self, supernodes=count)
+
     def plan_node_devices(self, sim: AnySimulation) -> list[torch.device]:
         """Return the device of each node, before the nodes have started."""
         server = get_device(sim)
         is_hidden = self.gpus == 0 and count_gpus(server)
-        return [torch.device("cpu") if is_hidden else server] * self.supernodes
+        return [torch.device("cpu") if is_hidden else server] * self.num_nodes
 
     def run_job(
         self, job: Job, folder: Path, about: dict[str, Any], sweep: str | None
@@ -130,9 +139,9 @@ class FlowerEngine(Engine):
             )
         if self.secure_aggregation:
             check_supports_secure_aggregation(job.strategy_simulation)
-            check_site_count(job.strategy_simulation, self.supernodes, self.min_nodes)
-        check_nodes_for_real_arrivals(job.simulation, self.supernodes)
-        needs = estimate_gpu_memory(job.simulation, self.supernodes)
+            check_site_count(job.strategy_simulation, self.num_nodes, self.min_nodes)
+        check_nodes_for_real_arrivals(job.simulation, self.num_nodes)
+        needs = estimate_gpu_memory(job.simulation, self.num_nodes)
         device = get_device(job.simulation)
         engine = assign_gpus(self, about["config"]["device"], device, needs)
         config: UserConfig = {
@@ -152,12 +161,12 @@ class FlowerEngine(Engine):
         with (
             _open_engine(may_share=sweep is not None and self.reuse) as shared,
             TemporaryDirectory(dir=shared.scratch) as scratch,
-            _collect_node_warnings(folder, Path(scratch), self.supernodes, is_private) as outboxes,
+            _collect_node_warnings(folder, Path(scratch), self.num_nodes, is_private) as outboxes,
         ):
             config["fedlocal-warnings"] = outboxes
             if self.secure_aggregation:
                 (keys := Path(scratch, "keys")).mkdir()
-                write_throwaway_keys(keys, self.supernodes)
+                write_throwaway_keys(keys, self.num_nodes)
                 config["keys"] = str(keys)
             composed = about.get("composed", b"")
             attempt = partial(shared.run_job, config, composed, engine, device, on_start, on_line)
@@ -232,7 +241,8 @@ def check_nodes_for_real_arrivals(sim: AnySimulation, num_nodes: int) -> None:
     if has_live_arrivals(sim.clock) and len(sim.clients) != num_nodes:
         raise ConfigError(
             f"runtime.arrivals=real needs one client on each node, but K={len(sim.clients)} and"
-            f" the run has {format_count(num_nodes, 'node')}; give K={num_nodes}"
+            f" the run has {format_count(num_nodes, 'node')}; give K={num_nodes}, or on Flower's"
+            f" engine runtime.supernodes={len(sim.clients)}"
         )
 
 

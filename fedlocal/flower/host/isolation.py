@@ -64,6 +64,8 @@ def build_isolated_env(home: Path) -> dict[str, str]:
         | {
             "FLWR_HOME": str(home),
             "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1",
+            # Otherwise an actor that reserves no GPU sees all of them.
+            "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "1",
             # "local" keeps Ray from joining a cluster on this machine.
             "RAY_ADDRESS": "local",
             # Despite its name, this makes Ray's servers listen only on loopback on every system.

@@ -88,6 +88,9 @@ def is_grouping_key(key: str, run: FinishedRun) -> bool:
     # A user's loader may have a `fold` setting unrelated to fedlocal's cross-validation.
     if key == FOLD:
         return run.repeat.fold < 0
+    # The default follows the machine's GPUs, and changes only the rounding.
+    if key == "runtime.supernodes":
+        return key in run.stated
     return not _is_neutral(key) and not is_unused_privacy_rounds_key(run, key)
 
 

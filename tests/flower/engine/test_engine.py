@@ -283,6 +283,8 @@ def test_an_interrupted_run_leaves_nothing(here):
     [
         (Engine(), 8, (2, 1, 0.0, 2)),
         (Engine(supernodes=32), 8, (32, 1, 0.0, 8)),
+        (Engine(supernodes=None), 8, (2, 1, 0.0, 2)),
+        (Engine(supernodes=100), 64, (100, 1, 0.0, 32)),
         (Engine(supernodes=3, cpus=2), 64, (3, 2, 0.0, 6)),
         (Engine(supernodes=4, gpus=0.25), 4, (4, 1, 0.25, 4)),
         # More than there are: Ray only counts, and without an actor nothing would run.

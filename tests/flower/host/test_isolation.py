@@ -30,6 +30,18 @@ with patch.object(services, "node_ip_address_from_perspective", return_value="ou
     print(services.get_node_ip_address())
 """
 
+# What a worker of Ray does before it creates an actor that has reserved no GPU.
+VISIBLE_GPUS = """
+import os
+from unittest.mock import patch
+from ray._private import utils
+
+with patch("ray.get_runtime_context") as context:
+    context().get_accelerator_ids.return_value = {"GPU": []}
+    utils.set_visible_accelerator_ids()
+print(repr(os.environ["CUDA_VISIBLE_DEVICES"]))
+"""
+
 
 def printed(program, home, name="program.py"):
     path = home / "programs" / name
@@ -48,6 +60,11 @@ def test_rays_dashboard_asks_no_cloud(tmp_path, monkeypatch):
 def test_ray_stays_on_loopback(tmp_path, monkeypatch):
     monkeypatch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "1")
     assert printed(ADDRESS, tmp_path) == "127.0.0.1"
+
+
+def test_an_actor_without_a_share_sees_no_gpu(tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+    assert printed(VISIBLE_GPUS, tmp_path) == "''"
 
 
 def test_other_processes_keep_the_users_home(tmp_path):

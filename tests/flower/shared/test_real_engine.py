@@ -6,6 +6,7 @@ import time
 import psutil
 import pytest
 
+from fedlocal.utils.files.reading import read_json
 from tests.support.flower.stateful_code import (
     SINGLE_USE,
     read_facts,
@@ -126,7 +127,7 @@ def test_a_job_releases_its_gpu_memory(start, here, tmp_path):
     write_stateful_code(here)
     (here / "wide.py").write_text(GPU_MODEL)
     jobs = *QUICK, "runtime=flower", "device=cuda", "model=own", "model._target_=wide.build"
-    process = start(*jobs, "rounds=1", "+model.job=0,1,2", **environment)
+    process = start(*jobs, "rounds=1", "+model.job=0,1,2", "runtime.supernodes=2", **environment)
     out = finish(process)
     assert out.count(START) == 1 and "nodes: 2 on cuda" in out
     at_start = {}
@@ -136,3 +137,14 @@ def test_a_job_releases_its_gpu_memory(start, here, tmp_path):
     # The server and an actor for each node; a model has 14 MB.
     assert len(at_start) >= 4
     assert all(facts["held"] < 14e6 < facts["peak"] for facts in at_start.values())
+
+
+@pytest.mark.slow
+def test_a_gpu_gets_one_node_unless_it_is_hidden(start, here, tmp_path):
+    (tmp_path / "driver").mkdir()
+    environment = build_driver(tmp_path / "driver")
+    jobs = *QUICK, "runtime=flower", "rounds=1", "runtime.gpus=null,0"
+    finish(start(*jobs, **environment))
+    summaries = [read_json(here / "there" / job / "summary.json") for job in "01"]
+    assert [one["node_devices"] for one in summaries] == [["cuda:0 (Host GPU)"], ["cpu", "cpu"]]
+    assert [one["config"]["runtime"]["supernodes"] for one in summaries] == [1, 2]
