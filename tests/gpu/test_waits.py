@@ -38,7 +38,6 @@ STRATEGIES = {
 }
 # The first round that compares no trace with the model.
 STEADY_ROUND = 3
-PENDING = ("runtime/", "tracing/", "vectors/rows")
 
 
 def draw_examples(count, seed):
@@ -63,7 +62,7 @@ def run_drawn_case(name, seed, num_clients, device, before_last_round=lambda: No
     model = create_model(*rng.choice([[], [nn.Dropout(0.2)]]))
     steps = StepOptions(rng.choice([NoAugment(), CropFlip(1)]))
     runtime = Vmapped(rng.choice([None, 1, 2]), program="recorded")
-    evaluate = Evaluate(every=rng.choice([1, 100]), batch_size=rng.choice([8, 500]))
+    evaluate = Evaluate(every=rng.choice([1, 100]), batch_size=rng.choice([6, 500]))
     clients = [draw_examples(rng.randrange(4, 16), k) for k in range(num_clients)]
     if name == "ri_sgd":
         # Each client also holds some examples of the next one.

@@ -305,6 +305,8 @@ class BroadcastReceivers:
 
     def with_choice(self, uploads: Upload, indices: IntArray | slice = ALL) -> Upload:
         """Return the uploads of the members at these indices, with their `choice` added."""
+        if is_absent(self.choice):
+            return uploads
         return uploads._replace(choice=tree_map(itemgetter(indices), self.choice))
 
     def compute_gradients(self) -> Tensor:

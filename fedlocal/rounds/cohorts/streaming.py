@@ -334,13 +334,14 @@ class UploadSums:
     def _add_block(self, indices: IntArray, uploads: Upload, noise: Tensor) -> None:
         """Add a block of uploads to the sums, and record their sizes and scalar values."""
         places = self._locator.locate(indices, self._clients.device)
-        count = len(self._clients)
+        count = len(self._nbytes)
         self._nbytes[indices] = self._sim.messages.count_upload_bytes(uploads)
         reports = uploads.inner, uploads.correction, uploads.buffers
         scalars = uploads._replace(message=(), inner=(), correction=(), buffers=())
         # The first member's numbers stand in for those that have not arrived.
         self._scalars = self._scalars or tree_map(lambda t: t[0].repeat(count), scalars)
-        tree_map(lambda whole, part: write_rows(whole, places, part), self._scalars, scalars)
+        for whole, part in zip(leaves(self._scalars), leaves(scalars), strict=True):
+            write_rows(whole, places, part)
         changes_weights = _has_target_counts_or_start_loss(scalars)
         if changes_weights or reports != ((), (), ()):
             write_rows(self._finite, places, has_finite_auxiliary_values(uploads))
@@ -348,7 +349,8 @@ class UploadSums:
             self._reweigh()
         if is_absent(self._reports):
             self._reports = tree_map(lambda _: self._create_sums(), reports)
-        tree_map(lambda sums, rows: add_rows_to_sums(sums, places, rows), self._reports, reports)
+        for sums, rows in zip(leaves(self._reports), leaves(reports), strict=True):
+            add_rows_to_sums(cast(RunningSums, sums), places, rows)
         if not self._separates_messages:
             self.add_messages(indices, uploads.message, noise)
 

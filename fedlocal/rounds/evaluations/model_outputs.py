@@ -43,6 +43,7 @@ from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.scoring.metric_counts import can_compute_from_counts
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
+from fedlocal.rounds.evaluations.forward_graph import ForwardGraph
 from fedlocal.utils.machine.memory import is_out_of_memory
 from fedlocal.utils.machine.threads import run_in_threads
 from fedlocal.utils.run_warnings import get_logger, log_warning_once
@@ -69,6 +70,7 @@ def compute_model_outputs(
     batch_size: int,
     seed: int = 0,
     assumptions: list[Tensor] | None = None,
+    graph: ForwardGraph | None = None,
 ) -> Tensor:
     """Compute the model's outputs on all inputs, [n, ...], in batches of at most `batch_size`.
 
@@ -81,6 +83,7 @@ def compute_model_outputs(
 
     With a list of `assumptions`, the host does not wait for a GPU to test the parameters and the
     effect of batching. The tests' flags [] are appended, and the result holds only if all are true.
+    A `graph` replays the batches where it can.
     """
     key = create_evaluation_rng_key(objective, seed, x)
     are_finite = [t.isfinite().all() for t in leaves((x, other_parts.personal))]
@@ -102,9 +105,14 @@ def compute_model_outputs(
     if objective.rowwise and is_absent(key) and _is_cnn_on_cpu(objective, inputs):
         joined = _try_channels_last(objective, x, other_parts, inputs, batch_size, forward)
     if objective.separable and joined is None:
-        joined = _try_compute_in_batches(
-            lambda parts: [*map(forward, parts)], forward, inputs, batch_size, assumptions
-        )
+
+        def compute_batches(batches: Sequence[Tensor]) -> list[Tensor]:
+            if graph is None:
+                return [*map(forward, batches)]
+            call_model = partial(_compute_batch_output, objective, key=key)
+            return graph.compute_batches(call_model, x, other_parts, batches)
+
+        joined = _try_compute_in_batches(compute_batches, forward, inputs, batch_size, assumptions)
     if joined is not None:
         return joined
     if len(inputs) > batch_size:

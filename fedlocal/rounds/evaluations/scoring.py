@@ -41,6 +41,7 @@ from fedlocal.rounds.evaluations.extra_metrics import (
     Scores,
     compute_metric,
 )
+from fedlocal.rounds.evaluations.forward_graph import ForwardGraph
 from fedlocal.rounds.evaluations.model_outputs import (
     DEFAULT_BATCH_SIZE,
     can_accumulate_scores,
@@ -175,6 +176,7 @@ def score_model(
     seed: int = 0,
     metrics: CustomMetrics = NO_METRICS,
     place: str = "",
+    graph: ForwardGraph | None = None,
 ) -> Scores:
     """Evaluate a model on a whole set of examples: loss, accuracy, `metrics`, r2 for regression.
 
@@ -191,6 +193,7 @@ def score_model(
         seed: Seed of models and losses that draw random numbers in eval mode.
         metrics: Metrics besides loss and accuracy.
         place: Label of the round and the evaluation set, for error messages.
+        graph: Replays the forward passes on a GPU; None always calls the model.
     """
     accumulated = try_score_in_chunks(
         objective, x, parts, examples, batch_size, seed=seed, metrics=metrics, error_label=place
@@ -198,7 +201,7 @@ def score_model(
     if accumulated:
         scores, _ = accumulated
         return scores
-    evaluated, scores, _ = _run_and_score(objective, x, parts, examples, batch_size, seed)
+    evaluated, scores, _ = _run_and_score(objective, x, parts, examples, batch_size, seed, graph)
     return add_r2(scores | metrics.compute(evaluated, place), evaluated)
 
 
@@ -209,6 +212,7 @@ def _run_and_score(
     examples: Examples,
     batch_size: int,
     seed: int,
+    graph: ForwardGraph | None = None,
 ) -> tuple[Evaluated, Scores, AccuracyCounts]:
     """Return a model's outputs on the examples, its loss and accuracy, and the accuracy's counts.
 
@@ -216,7 +220,7 @@ def _run_and_score(
     flags together with the scores. After a failed test it starts again, and awaits each test.
     """
     compute_outputs = partial(
-        compute_model_outputs, objective, x, parts, examples.x, batch_size, seed
+        compute_model_outputs, objective, x, parts, examples.x, batch_size, seed, graph=graph
     )
     if not x.is_cpu and objective not in _has_failed_assumption:
         assumptions = list[Tensor]()

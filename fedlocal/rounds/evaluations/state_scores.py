@@ -26,6 +26,7 @@ from fedlocal.rounds.evaluations.evaluated_model import (
     compute_consensus_model,
 )
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
+from fedlocal.rounds.evaluations.forward_graph import ForwardGraph, GraphRunner
 from fedlocal.rounds.evaluations.model_metrics import run_model_metrics_on_copies
 from fedlocal.rounds.evaluations.scoring import (
     ClientScore,
@@ -203,7 +204,10 @@ def _score_model(
     batch_size = sim.evaluate.batch_size
     label = error_label or ""
     if objective.task is None:
-        scores = score_model(objective, x, parts, examples, batch_size, sim.seed, metrics, label)
+        graph = sim.once(_create_forward_graph)
+        scores = score_model(
+            objective, x, parts, examples, batch_size, sim.seed, metrics, label, graph
+        )
     else:
         result = score_with_custom_forward(
             objective, x, parts, examples, batch_size, sim.seed, metrics, label
@@ -212,6 +216,16 @@ def _score_model(
     if error_label is None:
         return scores
     return scores | run_model_metrics_on_copies(sim, x, parts, examples, error_label)
+
+
+def _create_forward_graph(sim: Simulation) -> ForwardGraph | None:
+    """Create the run's graph of evaluations; None where a call of the model must not be skipped."""
+    objective = sim.objective
+    has_side_effects = objective.caches_in_eval or objective.writes.needs_watch
+    if sim.start.is_cpu or has_side_effects or not isinstance(sim.runner, GraphRunner):
+        return None
+    status = sim.tracing
+    return ForwardGraph(sim.runner, lambda: status.round_number == status.last_check_round)
 
 
 def _average_scores(scores: Sequence[Scores]) -> Scores:
