@@ -1,5 +1,6 @@
 """The number of lanes changes no bit, whatever the timings, the memory and the checks decide."""
 
+import json
 import logging
 from dataclasses import replace
 
@@ -219,3 +220,17 @@ def test_a_lane_that_is_not_awaited_is_a_race(gpu, monkeypatch):
 def test_a_bad_number_of_lanes_is_refused(lanes):
     with pytest.raises(ValueError, match="lanes must be from 1 to 16, or null"):
         Vmapped(lanes=lanes)
+
+
+@pytest.mark.extended
+def test_a_run_resumes_on_another_number_of_lanes(gpu, cli, here):
+    job = "device=gpu", "K=4", "H=2", "runtime.program=recorded", "runtime.executor=sequential"
+    cli(*job, "rounds=5", "runtime.lanes=1", "hydra.run.dir=whole")
+    first = cli(*job, "rounds=2", "hydra.run.dir=run")
+    assert "execution: 4 clients train separately, on 4 lanes;" in first.out
+    assert "resuming after round 2" in cli("resume=run", "rounds=5", "runtime.lanes=2").out
+    resumed, whole = (
+        json.loads((here / one / "summary.json").read_text()) for one in ("run", "whole")
+    )
+    assert "on 2 lanes" in resumed["executor"]
+    assert resumed["params_sha256"] == whole["params_sha256"]
