@@ -11,6 +11,8 @@ from fedlocal.rounds.asynchronous import run_asynchronous_round
 from fedlocal.rounds.client.monitors import get_eager_fallback_reason
 from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.cohorts.memory_needs import can_stream_groups, list_individual_update_readers
+from fedlocal.rounds.cohorts.population import InProcessPopulation
+from fedlocal.rounds.evaluations.forward_graph import GraphRunner
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
@@ -34,8 +36,8 @@ def run_next_round(
     """Run the round that follows `progress`, without appending it to the history.
 
     If `may_free_client_states` is true, a large cohort may free the client states in `progress` as
-    it replaces them, so the caller must not read them afterward. An out-of-memory error gets a note
-    on the run's sizes.
+    it replaces them, so the caller must not read them afterward. After running out of memory, the
+    round is repeated on fewer lanes if possible; otherwise the error gets a note on its sizes.
 
     Returns:
         The run's next state, the round's row of metrics, and its record of steps and bytes.
@@ -43,13 +45,24 @@ def run_next_round(
     table = progress.state.clients
     is_best = progress.best is not None and progress.best.state.clients is table
     may_free = may_free_client_states and isinstance(table, ClientTable) and not is_best
-    try:
-        with table.expendable() if may_free else nullcontext():
-            return run_single_round(sim, progress.state)
-    except Exception as error:
-        if is_out_of_memory(error):
-            error.add_note(_describe_memory_use(sim))
-        raise
+    while True:
+        try:
+            with table.expendable() if may_free else nullcontext():
+                return run_single_round(sim, progress.state)
+        except Exception as error:
+            if not is_out_of_memory(error):
+                raise
+            # Other processes would not repeat their part of the round.
+            had_lanes = (
+                type(sim.population) is InProcessPopulation
+                and not sim.start.is_cpu
+                and isinstance(sim.runner, GraphRunner)
+                and sim.runner.use_fewer_lanes()
+            )
+            if not had_lanes or table.is_released:
+                advice = "; runtime.lanes=1 needs less" * had_lanes
+                error.add_note(_describe_memory_use(sim) + advice)
+                raise
 
 
 def run_single_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:

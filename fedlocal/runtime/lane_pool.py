@@ -98,6 +98,12 @@ class LanePool:
                 if not self._retreat(error):
                     raise
 
+    def halve(self) -> bool:
+        """Give up half of the lanes, which must be idle; return False if there is only one."""
+        count = len(self._lanes) // 2
+        self._limit_lanes(max(1, count))
+        return count > 0
+
     @torch.no_grad()
     def _finish_next_group(
         self, stepped: Iterator[SteppedGroup], remaining: deque[Task]
@@ -111,13 +117,13 @@ class LanePool:
 
     def _retreat(self, error: Exception) -> bool:
         """Give up lanes or graphs after an error; return whether another attempt may succeed."""
-        if len(self._lanes) > 1:
-            # Any other error is repeated on one lane, so that the lanes do not change its effect.
-            self._limit_lanes(len(self._lanes) // 2 if is_out_of_memory(error) else 1)
-            if not isinstance(error, CaptureFailed) or is_out_of_memory(error):
-                return True
+        if is_out_of_memory(error) and self.halve():
+            return True
+        had_several = len(self._lanes) > 1
+        self._limit_lanes(1)
         if not isinstance(error, CaptureFailed):
-            return False
+            # The error is repeated on one lane, so that the lanes do not change its effect.
+            return had_several
         # An error of the step itself is raised again when it runs without a graph.
         self.obstacle = shorten_error(error)
         log.warning(

@@ -12,6 +12,8 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal import Vmapped
+from fedlocal.rounds import synchronous
+from fedlocal.rounds.client.monitors import TraceStatus
 from fedlocal.runtime import lane_pool, vmapped
 from fedlocal.runtime.lane import Lane
 from fedlocal.slots import compress
@@ -185,7 +187,7 @@ def test_lanes_are_added_only_with_headroom(gpu, monkeypatch):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("failing_call", [2, 5, 9, 18])
+@pytest.mark.parametrize("failing_call", [3, 7, 12, 22])
 def test_after_running_out_of_memory_fewer_lanes_train_the_rest(gpu, monkeypatch, failing_call):
     expected, launch, calls = train(1), Lane.launch, []
 
@@ -199,6 +201,40 @@ def test_after_running_out_of_memory_fewer_lanes_train_the_rest(gpu, monkeypatch
     result = train(4)
     assert count_lanes(result) == 2
     assert_same_bits(result, expected)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_summed", [False, True])
+def test_lanes_that_are_given_up_free_their_memory(gpu, monkeypatch, is_summed):
+    if is_summed:
+        monkeypatch.setattr(running_sums, "MAX_STACK_ELEMENTS", 100)
+    begin_round = TraceStatus.begin_round
+
+    def fill_memory(status, number, *given, **named):
+        if number == 3:
+            # Too little for the results of eight lanes.
+            gpu.capacity = gpu.used + 2 * size
+        begin_round(status, number, *given, **named)
+
+    layer = nn.Sequential(nn.Linear(6, 5000), nn.Tanh(), nn.Linear(5000, 6))
+    size = sum(one.nbytes for one in layer.parameters())
+    case = {"sizes": (8,) * 8, "strategy": strategies.fedavg(0.01, 2), "layer": layer, "rounds": 5}
+    expected = train(1, **case)
+    monkeypatch.setattr(TraceStatus, "begin_round", fill_memory)
+    result = train(8, **case)
+    gpu.capacity = float("inf")
+    assert 1 <= count_lanes(result) < 8 and "captured" in result.executor
+    assert_same_bits(result, expected)
+
+
+def test_a_round_whose_states_are_replaced_is_not_repeated(gpu, monkeypatch):
+    def failing(*_):
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    monkeypatch.setattr(running_sums, "MAX_STACK_ELEMENTS", 100)
+    monkeypatch.setattr(synchronous, "apply_uploads", failing)
+    with pytest.raises(torch.OutOfMemoryError, match=r"runtime\.lanes=1 needs less"):
+        train(4)
 
 
 def test_one_lane_without_memory_fails(gpu, monkeypatch):

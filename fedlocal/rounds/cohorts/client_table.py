@@ -199,9 +199,14 @@ class ClientTable:
         table. Reading it raises AttributeError, and never gives the states of half a round.
         """
         successor = replace(self)
-        if "is_expendable" in vars(self):
+        if "is_expendable" in vars(self) and not self.is_empty:
             del vars(self)["blocks"]
         return successor
+
+    @property
+    def is_released(self) -> bool:
+        """True if `released` has invalidated this table."""
+        return "blocks" not in vars(self)
 
     def only(self, part: Callable[[Tree], Tree]) -> ClientTable:
         """Return a table of the part of each state that `part` selects, without copying tensors."""

@@ -40,6 +40,10 @@ class GraphRunner(ABC):
     def replays_graphs(self) -> bool:
         """True while the local steps replay graphs, which shows that the model suits them."""
 
+    @abstractmethod
+    def use_fewer_lanes(self) -> bool:
+        """Free the memory of half of the lanes; return False if there is only one."""
+
 
 class ForwardGraph:
     """The graph of one run's model in eval mode, for the first shape of batches that it meets."""
