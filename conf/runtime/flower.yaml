@@ -19,6 +19,9 @@ secure_aggregation: false
 arrivals: simulated
 # Let consecutive jobs of a sweep share a running engine; false starts a new one for each job.
 reuse: true
+# Let each simulated SuperNode add up the uploads of a large cohort; false sends every upload to the
+# server, as a deployment does.
+send_sums: true
 inner:
   _target_: fedlocal.Vmapped
   executor: auto

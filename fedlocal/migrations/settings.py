@@ -303,6 +303,12 @@ def _migrate_origin(origin: Content) -> Content:
     }
 
 
+def _keep_single_uploads(origin: Content) -> Content:
+    """Up to 0.11, the nodes of Flower's engine sent each upload, so sums round differently."""
+    added = {"fedlocal.flower.FlowerEngine": {"send_sums": False}}
+    return origin | {"config": translate_targets(origin["config"], added)}
+
+
 def _migrate_summary(summary: Content) -> Content:
     listed = summary.get("corrected_rules", ())
     summary = {key: value for key, value in summary.items() if key != "corrected_rules"}
@@ -394,4 +400,5 @@ STEPS = (
     ("command", 8, lambda command: command | {"overrides": _migrate_command(command["overrides"])}),
     ("site_model", 8, _migrate_site_model),
     ("stored_conf", 8, _migrate_stored_conf),
+    ("origin", 9, _keep_single_uploads),
 )

@@ -212,6 +212,7 @@ KEY_ROLES = {
     "runtime.lanes": Role.FREE | Role.NEUTRAL,
     "runtime.inner.lanes": Role.FREE | Role.NEUTRAL,
     "runtime.reuse": Role.FREE | Role.NEUTRAL,
+    "runtime.send_sums": Role.NEUTRAL,
     "runtime.timeout_seconds": Role.FREE,
     "runtime.patience_seconds": Role.FREE,
     "runtime.min_nodes": Role.FREE,

@@ -1,6 +1,7 @@
 """Running weighted sums of rows, used instead of a stack of those rows."""
 
 from collections.abc import Callable, Container, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -82,6 +83,20 @@ def drop_proportional_weights(
     return unique
 
 
+class PartialSums(NamedTuple):
+    """The m weighted sums of n rows of a stack, which another process joins with the other rows'.
+
+    Attributes:
+        weights: The weights of these rows in each sum, [m, n].
+        totals: The sums, m tensors in the shape of a row.
+        lengths: Euclidean norm of each row, [n].
+    """
+
+    weights: Tensor
+    totals: list[Tensor]
+    lengths: Tensor
+
+
 class RunningSums:
     """An accumulator of weighted sums of S rows, such as client updates, that stores no rows.
 
@@ -138,6 +153,34 @@ class RunningSums:
                 # A copy: the rounding of a product may depend on where its memory begins.
                 factors = shares[places].to(wide, copy=True)
                 total.add_(torch.tensordot(factors, rows.to(wide), dims=1))
+
+    def build_partial(self, places: Places) -> PartialSums:
+        """Return the sums on the host; `places` are those of all rows that were added.
+
+        A sum is left out if its weights of these rows are zero, or a multiple of an earlier sum's.
+        """
+        weights = [one[places].cpu() for one in self._relative_weights]
+        kept = drop_proportional_weights([one for one in weights if one.any()] or weights)
+        pairs = zip(weights, self._totals, strict=True)
+        totals = [total.cpu() for one, total in pairs if any(one is other for other in kept)]
+        return PartialSums(torch.stack(kept), totals, self.lengths[places].cpu())
+
+    def add_partial(self, places: Places, partial: PartialSums, dtype: torch.dtype) -> None:
+        """Add the sums of the rows at these places, which had the type `dtype`.
+
+        Raises:
+            ValueError: The weights of these rows in a sum are no multiple of any in `partial`.
+        """
+        device = self.lengths.device
+        totals = [total.to(device) for total in partial.totals]
+        if not self._totals:
+            self._dtype = dtype
+            self._totals = self._create_totals(totals[0], totals[0].dtype)
+        write_rows(self.lengths, places, partial.lengths.to(device))
+        self._unmarked.append(places)
+        for total, shares in zip(self._totals, self._relative_weights, strict=True):
+            index, factor = _find_multiple(shares[places].cpu(), partial.weights)
+            total.add_(totals[index], alpha=factor)
 
     def clear(self) -> None:
         """Remove the rows that were added; the sums keep their shape."""
@@ -271,6 +314,30 @@ def _compute_max_abs_or_one(weights: Tensor) -> Tensor:
 def _normalize_by_max(weights: Tensor) -> Tensor:
     """Divide the weights by their largest absolute value; all-zero weights stay zero."""
     return weights / _compute_max_abs_or_one(weights)
+
+
+def _find_multiple(weights: Tensor, candidates: Tensor) -> tuple[int, float]:
+    """Return the index of the vector in `candidates` [m, n] that a factor turns into `weights` [n].
+
+    Raises:
+        ValueError: There is none, although the weights are finite.
+
+    >>> _find_multiple(torch.tensor([0.0, 1.0]), torch.tensor([[1.0, 1.0], [0.0, 0.5]]))
+    (1, 2.0)
+    """
+    if not weights.isfinite().all():
+        return 0, torch.nan
+    # Powers of a quotient lose more than a few units of rounding.
+    allowed = torch.finfo(weights.dtype).eps ** 0.5
+    weights, candidates = weights.double(), candidates.double()
+    # The largest weight gives the most precise factor.
+    largest = weights.abs().argmax()
+    factors = (weights[largest] / candidates[:, largest]).nan_to_num(0, 0, 0)
+    errors = (factors[:, None] * candidates - weights).abs().amax(1).nan_to_num(torch.inf)
+    index = int(errors.argmin())
+    if errors[index] > allowed:
+        raise ValueError(OTHER_WEIGHTS_MESSAGE)
+    return index, float(factors[index])
 
 
 def are_proportional(a: Tensor, b: Tensor) -> bool:

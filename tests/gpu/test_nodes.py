@@ -20,10 +20,12 @@ from fedlocal.cli.check.cases import (
     write_synthetic_data_files,
 )
 from fedlocal.cli.check.report import fix_privacy_noise
+from fedlocal.flower.server.remote_population import FlowerNodes, SummingNodes
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.settings.compose import compose
 from fedlocal.slots.compress import QSGD
+from fedlocal.vectors import running_sums
 from fedlocal.vectors.trees import leaves
 from tests.support import fake_cuda
 from tests.support.flower.fixtures import pauses_cost_nothing  # noqa: F401 - a fixture
@@ -54,10 +56,10 @@ def quick(cases, *chosen):
     return [one if one in chosen else pytest.param(one, marks=pytest.mark.slow) for one in cases]
 
 
-def over_nodes(sim):
+def over_nodes(sim, population=FlowerNodes):
     """Run on two nodes. A failure of a node would only count as a client that is absent."""
     try:
-        rig = Rig(sim, 2)
+        rig = Rig(sim, 2, population=population)
     except ValueError as refusal:
         pytest.skip(f"refused over nodes: {refusal}")
     _, state, ledger = rig.run()
@@ -66,8 +68,8 @@ def over_nodes(sim):
     return state, ledger
 
 
-def assert_as_on_the_cpu(sim, expected):
-    (state, ledger), (_, their_state, their_ledger) = over_nodes(sim), expected()
+def assert_as_on_the_cpu(sim, expected, population=FlowerNodes):
+    (state, ledger), (_, their_state, their_ledger) = over_nodes(sim, population), expected()
     assert state.server.anchor.device.type == "gpu"
     for ours, theirs in zip(leaves(served(state)), leaves(served(their_state)), strict=True):
         torch.testing.assert_close(ours.cpu(), theirs, rtol=1e-4, atol=1e-5, check_dtype=False)
@@ -147,13 +149,13 @@ def test_a_compressed_downlink_to_clients_without_a_state(gpu):
     assert_as_on_the_cpu(ragged_run(method, "gpu"), lambda: in_process(ragged_run(method, "cpu")))
 
 
-def models_of_a_round(gpu, strategy, clients):
+def models_of_a_round(gpu, strategy, clients, population=FlowerNodes):
     """Return what a round of 10 members copies to the host and the device, and holds there."""
     examples = [(torch.randn(2, 8), torch.arange(2))] * clients
     problem = Problem(nn.Sequential(nn.Linear(8, 100), nn.Linear(100, 2)), examples)
     method = Algorithm(strategy, 1000, 2, 10 / clients, 0)
     sim = prepare(problem, method, Environment(Vmapped(program="direct"), "gpu"), Observation())
-    rig = Rig(replace(sim, train=None), 2)
+    rig = Rig(replace(sim, train=None), 2, population=population)
     with rig.grid.use_run_identity():
         sim = rig.over_nodes()
         state = init_run_state(sim)
@@ -171,6 +173,34 @@ def test_only_the_states_of_the_cohort_move(gpu):
     assert max(many[:2]) < 10 * 3 + 10
     assert many[:2] == pytest.approx(few[:2], abs=1)
     assert many[2] < 1.5 * few[2]
+
+
+@pytest.mark.parametrize(
+    "name", quick(NAMES, "vrl_sgd", "qffl", "afl", "hierarchical_fedavg", "double_compression")
+)
+def test_every_method_on_nodes_that_send_sums(gpu, monkeypatch, name):
+    monkeypatch.setattr(running_sums, "MAX_STACK_ELEMENTS", 10)
+    sim, on_cpu = (ragged_run(strategy_of(name), device) for device in ("gpu", "cpu"))
+    assert_as_on_the_cpu(sim, lambda: in_process(on_cpu), SummingNodes)
+
+
+@pytest.mark.parametrize("line", quick(OPTIONS, "model.batch_norm=true"))
+def test_every_option_on_nodes_that_send_sums(gpu, monkeypatch, line, here):
+    if line == "model=causal_lm":
+        pytest.importorskip("peft")
+        write_language_model(here)
+    write_synthetic_data_files(here)
+    monkeypatch.setattr(running_sums, "MAX_STACK_ELEMENTS", 10)
+    expected = in_process(option_run(line, "cpu"))
+    assert_as_on_the_cpu(option_run(line, "gpu"), lambda: expected, SummingNodes)
+
+
+def test_a_node_that_sends_sums_moves_one_model_each_way(gpu, monkeypatch):
+    monkeypatch.setattr(running_sums, "MAX_STACK_ELEMENTS", 10)
+    method = strategies.fedavg(period=1)
+    each, summed = (models_of_a_round(gpu, method, 20, one) for one in (FlowerNodes, SummingNodes))
+    # The server sends one broadcast, and each of the two nodes one sum.
+    assert summed[:2] == pytest.approx([3, 4], abs=0.9) and min(each[:2]) > 10
 
 
 def test_a_node_trains_its_clients_on_lanes(gpu):

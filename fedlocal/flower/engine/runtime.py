@@ -82,6 +82,8 @@ class FlowerEngine(Engine):
         arrivals: Order of an asynchronous method's updates: "simulated" follows the clock, and
             "real" applies each update when it arrives.
         reuse: Whether consecutive jobs of a sweep share a running engine.
+        send_sums: Whether a node of the engine adds up its clients' uploads where one process
+            would. False sends each upload, as a deployment does.
     """
 
     timeout_seconds: float | None = None
@@ -91,6 +93,7 @@ class FlowerEngine(Engine):
     secure_aggregation: bool = False
     arrivals: Literal["simulated", "real"] = "simulated"
     reuse: bool = True
+    send_sums: bool = True
 
     def __post_init__(self) -> None:
         """Raise ValueError if a setting is invalid, or if the command runs on Windows."""

@@ -32,6 +32,8 @@ from fedlocal.flower.protocol.records import (
     read_batch_positions,
     read_restart_seed,
 )
+from fedlocal.flower.protocol.refusals import Refused
+from fedlocal.flower.protocol.sums import SUMS, encode_summed_reply
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
 from fedlocal.rounds.privacy.randomness import has_node_noise
@@ -81,6 +83,9 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
     """Enforce the site's rules, and compute the requested scores, models, gradients or updates."""
     node_request, request, store, masker, site, limits = task
     delivery = request.delivery
+    is_summed = SUMS in node_request.content
+    if is_summed and (site.folder or node.data_digest or node.is_masked):
+        raise Refused("only the nodes of Flower's engine reply with unmasked sums")
     node = apply_requested_noise_increase(node, node_request.content, limits)
     check_dp_sgd_request(node, request, node_request.content)
     if delivery.plan.scores:
@@ -107,6 +112,11 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
         states, uploads = node.train(store, delivery, positions)
     if masked_sum:
         reply = masked_sum.mask_uploads(uploads)
+    elif is_summed and uploads is not None:
+        if node.sim.tracing.last_check_round == node.sim.tracing.round_number:
+            # A message that does not fit its declared format fails here as in a deployment.
+            _encode_upload_reply(node, request, uploads)
+        reply = encode_summed_reply(node.sim, node_request.content, delivery.plan.members, uploads)
     else:
         reply = _encode_upload_reply(node, request, uploads)
     losses = () if uploads is None or node.sim.objective.private else uploads.loss.tolist()

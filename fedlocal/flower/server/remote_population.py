@@ -2,25 +2,26 @@
 
 Large uploads are added up one at a time, so that the server's memory does not grow with the sites.
 The rounding of a sum depends on its order and on who has answered. To get the bits of a simulation,
-these uploads wait in temporary files until the round's members are known.
+these uploads wait in temporary files until the round's members are known. The nodes of the engine
+add such uploads themselves; see `SummingNodes`.
 """
 
 import gc
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from flwr.app import RecordDict
+from flwr.app import ArrayRecord, RecordDict
 from rich.filesize import decimal
 from torch import Tensor
 
 from fedlocal.flower.protocol.records import NO_ROUND, decode_score, map_clients_to_partitions
 from fedlocal.flower.protocol.sites import Site, has_default_names
+from fedlocal.flower.protocol.sums import SUMS, decode_summed_payload, encode_sum_request
 from fedlocal.flower.server.attendance import summarize_sites
 from fedlocal.flower.server.quorum import request_until_quorum
 from fedlocal.flower.server.round_requests import (
@@ -55,12 +56,14 @@ from fedlocal.rounds.messages.formats import draw_compression_randomness
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, select_global_models
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
+from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.machine.memory import LARGEST_BLOCK_BYTES, release_freed_memory
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.rows import unwrap_shared_rows
 from fedlocal.vectors.running_sums import count_rows_per_block, is_too_large_to_stack
-from fedlocal.vectors.trees import expand, is_absent, leaves, stack, take, tree_map
+from fedlocal.vectors.transfers import copy_to_device
+from fedlocal.vectors.trees import concatenate, expand, is_absent, leaves, stack, take, tree_map
 
 
 class EvaluationCache:
@@ -293,13 +296,20 @@ class FlowerNodes(RemoteSites):
         return self.cache.fetch(state, self.registry.sites, plan, ask)
 
     def request_training(
-        self, sim: Simulation, state: RunState, plan: RoundPlan, read: PayloadReader
+        self,
+        sim: Simulation,
+        state: RunState,
+        plan: RoundPlan,
+        read: PayloadReader,
+        sum_request: ArrayRecord | None = None,
     ) -> tuple[dict[int, Any], IntArray]:
         """Return the members' replies by client, and the clients that got the broadcast."""
         self.registry.check_stop()
         self.cache.clear()
         with self.count_training_bytes(sim.evaluate.interval):
-            return self._gather_replies("train", sim, state, plan, read, self.min_nodes)
+            return self._gather_replies(
+                "train", sim, state, plan, read, self.min_nodes, sum_request
+            )
 
     def _gather_replies(
         self,
@@ -309,16 +319,25 @@ class FlowerNodes(RemoteSites):
         plan: RoundPlan,
         read: PayloadReader,
         min_sites: int | None,
+        sum_request: ArrayRecord | None = None,
     ) -> tuple[dict[int, Any], IntArray]:
         """Send a plan to the sites, and retry until `min_sites` have answered (all if None).
 
-        `kind` is Flower's message type, and `read` decodes (client id, payload bytes).
+        `kind` is Flower's message type, and `read` decodes (client id, payload bytes). A
+        `sum_request` asks the sites for sums.
 
         Returns:
             The decoded replies by client, and the clients that have received the broadcast.
         """
         requests = build_round_requests(sim, state.clients, plan)
-        write = partial(self.write_requests, sim, state)
+
+        def write(asked: dict[int, Request]) -> dict[int, RecordDict]:
+            contents = self.write_requests(sim, state, asked)
+            if sum_request is not None:
+                for content in contents.values():
+                    content[SUMS] = sum_request
+            return contents
+
         requests = {p: one for p, one in requests.items() if p not in self.registry.lost}
         return request_until_quorum(sim, self.registry, kind, requests, write, read, min_sites)
 
@@ -330,6 +349,37 @@ class FlowerNodes(RemoteSites):
         if list_sites_with_changed_data(registry):
             raise DataChanged
         return serialize_requests(sim, state, registry.run_spec, requests, registry.sites)
+
+
+@dataclass(frozen=True, eq=False)
+class SummingNodes(FlowerNodes):
+    """Nodes of the engine, which add up their clients' uploads where one process would.
+
+    Every node must answer, because the weights of its sums are those of the whole cohort.
+    """
+
+    def train(
+        self, sim: Simulation, state: RunState, plan: RoundPlan
+    ) -> tuple[RemoteClients, Answers]:
+        members = plan.members
+        if not _should_sum_incrementally(sim, len(members)):
+            return super().train(sim, state, plan)
+        request = encode_sum_request(state, plan)
+        replies, reached = self.request_training(sim, state, plan, decode_summed_payload, request)
+        # In the order of the nodes, whichever has answered first.
+        partials = [one for client in members.tolist() if (one := replies[client])]
+        choice = concatenate([one.scalars.choice for one in partials])
+        sums = UploadSums(sim, state, plan, members, copy_to_device(choice, sim.start.device))
+        try:
+            sums.join_partials(partials)
+        except ValueError as error:
+            raise ConfigError(
+                "the nodes cannot compute the weights of the method's sum_weights, which may read"
+                " a global model; runtime.send_sums=false sends each update to the server"
+            ) from error
+        remote = state.clients._replace(machines=self.registry.list_machines())
+        answers = Answers(members, reached, *sums.build_summed_upload())
+        return _mark_round_accepted(remote, plan, members), answers
 
 
 def needs_all_sites(sim: AnySimulation) -> bool:

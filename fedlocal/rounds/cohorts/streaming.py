@@ -9,10 +9,10 @@ model. A stack is added in the same way, so a round has the same bits whether or
 were held.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, nullcontext
 from operator import is_
-from typing import cast
+from typing import NamedTuple, cast
 
 import numpy as np
 import torch
@@ -57,16 +57,19 @@ from fedlocal.vectors.rows import (
     RowReorderBuffer,
     StackBuilder,
     add_rows_to_sums,
+    assemble_rows,
+    locate_rows,
 )
 from fedlocal.vectors.running_sums import (
     DeviceSums,
+    PartialSums,
     RunningSums,
     count_rows_per_block,
     drop_proportional_weights,
     is_too_large_to_stack,
     write_rows,
 )
-from fedlocal.vectors.transfers import copy_to_device
+from fedlocal.vectors.transfers import copy_to_device, copy_to_host
 from fedlocal.vectors.trees import Tree, is_absent, is_present, leaves, take, tree_map
 
 
@@ -195,6 +198,24 @@ def create_state_buffer_pool(sim: Simulation) -> BufferPool:
     return BufferPool()
 
 
+class PartialUploads(NamedTuple):
+    """The summed uploads of n members of a cohort, in host memory.
+
+    Attributes:
+        places: Indices of these members in the cohort, [n].
+        scalars: An `Upload` with only their single numbers, [n].
+        nbytes: Length of each upload in bytes, [n].
+        finite: For each, whether the values sent in addition to its update are finite, [n].
+        sums: The sums of the decoded messages, and then those of each reported vector.
+    """
+
+    places: IntArray
+    scalars: Upload
+    nbytes: IntArray
+    finite: Tensor
+    sums: list[PartialSums]
+
+
 class UploadSums:
     """Decodes a round's client uploads as they arrive, and adds them to running weighted sums.
 
@@ -317,6 +338,36 @@ class UploadSums:
         if not awaits_weights:
             start_sums()
         return wait
+
+    def build_partial(self) -> PartialUploads:
+        """Return what this process has added, for `join_partials` in another one."""
+        indices = self._local_indices
+        places = locate_rows(indices, self._clients.device)
+        scalars, finite = copy_to_host(take((self._scalars, self._finite), places))
+        sums = [cast(RunningSums, one).build_partial(places) for one in leaves(self._sums)]
+        return PartialUploads(indices, scalars, self._nbytes[indices], finite, sums)
+
+    def join_partials(self, partials: Sequence[PartialUploads]) -> None:
+        """Add the sums of other processes in this order; together they have every member once.
+
+        Raises:
+            ValueError: A process has used other weights than those of the round.
+        """
+        like = self._sim.start
+        numbers = ((one.places, (one.scalars, one.finite)) for one in partials)
+        self._scalars, self._finite = copy_to_device(
+            assemble_rows(numbers, len(self._clients)), like.device
+        )
+        if _has_target_counts_or_start_loss(self._scalars):
+            self._reweigh()
+        _, (*reports, _, _, _) = self._sim.messages.upload.sample
+        samples = like, tuple(reports)
+        self._changes, self._reports = tree_map(lambda _: self._create_sums(), samples)
+        for one in partials:
+            self._nbytes[one.places] = one.nbytes
+            places = locate_rows(one.places, like.device)
+            for sums, part, row in zip(leaves(self._sums), one.sums, leaves(samples), strict=True):
+                cast(RunningSums, sums).add_partial(places, part, row.dtype)
 
     def build_summed_upload(self) -> tuple[Upload, Tensor]:
         """Return an `Upload` that holds the sums, and an empty tensor [S, 0] as its noise."""

@@ -5,6 +5,8 @@ import time
 
 import psutil
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from fedlocal.utils.files.reading import read_json
 from tests.support.flower.stateful_code import (
@@ -148,3 +150,17 @@ def test_a_gpu_gets_one_node_unless_it_is_hidden(start, here, tmp_path):
     summaries = [read_json(here / "there" / job / "summary.json") for job in "01"]
     assert [one["node_devices"] for one in summaries] == [["cuda:0 (Host GPU)"], ["cpu", "cpu"]]
     assert [one["config"]["runtime"]["supernodes"] for one in summaries] == [1, 2]
+
+
+@pytest.mark.slow
+def test_nodes_on_a_gpu_send_sums(start, here, tmp_path):
+    (tmp_path / "driver").mkdir()
+    environment = build_driver(tmp_path / "driver")
+    # Four updates of this model are too large to stack.
+    large = "dataset=digits", "model.hidden=[15000]", "strategy=vrl_sgd", "lr=0.01", "rounds=3"
+    jobs = *QUICK, *large, "runtime=flower", "runtime.gpus=0.5", "runtime.send_sums=true,false"
+    assert finish(start(*jobs, **environment)).count(START) == 1
+    summed, single = (load_file(here / "there" / job / "model.safetensors") for job in "01")
+    torch.testing.assert_close(summed, single)
+    # Two nodes add the updates in another order than the server.
+    assert len({*read_hashes(here / "there")}) == 2

@@ -38,7 +38,8 @@ class Rig:
     timeout_seconds: float = 60.0
     patience_seconds: float = 5.0
     state_folder: str = ""
-    min_nodes: int = 1
+    min_nodes: int | None = 1
+    population: type[FlowerNodes] = FlowerNodes
     messages: list[Message] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -76,9 +77,8 @@ class Rig:
             self.grid, run_spec, self.timeout_seconds, self.patience_seconds, "run"
         )
         registry.wait_for_quorum(lambda count: count)
-        return replace(
-            self.sim, population=FlowerNodes(registry, choose_quorum(self.sim, self.min_nodes))
-        )
+        quorum = choose_quorum(self.sim, self.min_nodes)
+        return replace(self.sim, population=self.population(registry, quorum))
 
     def run(self) -> tuple[Simulation, RunState, Ledger]:
         with self.grid.use_run_identity():
