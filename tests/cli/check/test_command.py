@@ -106,10 +106,10 @@ def test_a_step_that_runs_uncompiled_does_not_pass(check, gpu, monkeypatch, comp
 def test_flowers_nodes_must_train_on_the_device(here, gpu, engine_in_process, monkeypatch):
     write_synthetic_data_files(here)
     outcome = compare_with_cpu(FLOWER, torch.device("gpu:0"))
-    assert outcome.status == "passed" and engine_in_process[0].gpus == 0.5, outcome.detail
+    assert outcome.status == "passed" and engine_in_process[0].gpus == 1, outcome.detail
     monkeypatch.setattr("fedlocal.flower.node.handlers.describe_device", lambda device: "cpu")
     assert compare_with_cpu(FLOWER, torch.device("gpu:0")).detail.endswith(
-        "the nodes trained on cpu, cpu"
+        "the nodes trained on cpu"
     )
 
 
