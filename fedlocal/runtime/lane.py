@@ -117,9 +117,7 @@ class Lane(GraphStream):
             expected = [buffer.clone() for buffer in graph.state]
             _load(graph.state, state, step.read_mask)
             graph.cursor.zero_()
-            self.fork()
-            self.launch(graph.replay)
-            self.join()
+            self.run(graph.replay)
             # A graph silently omits the work that a user's operation does on the host.
             if not all(map(_is_replay_close, graph.state, expected, state, strict=True)):
                 raise CaptureFailed("its replay gives different results")
@@ -146,7 +144,7 @@ class Lane(GraphStream):
             step.advance(*state, *row, *shared)
             cursor.add_(1)
 
-        return _CapturedStep(step, self.capture(advance)[0], state, tables, shared, cursor)
+        return _CapturedStep(step, self.capture(advance), state, tables, shared, cursor)
 
     def _fill_buffer(self, position: int, value: Tensor) -> Tensor:
         """Return the buffer for an argument of this position and shape, with its value."""

@@ -2,6 +2,7 @@
 
 from functools import partial
 from itertools import chain, repeat
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -49,7 +50,7 @@ def test_a_value_that_a_callback_changes_ends_the_replays(layer, gpu):
     "layer", [layers.branch_on_value, layers.select_by_mask, layers.add_host_tensor]
 )
 def test_work_of_the_host_is_found_before_a_capture(layer, gpu, monkeypatch):
-    monkeypatch.setattr(forward_graph, "_capture_graph", lambda *_: pytest.fail("captured"))
+    monkeypatch.setattr(forward_graph, "GraphStream", lambda _: pytest.fail("captured"))
     assert count_replays(layer) == [0] * ROUNDS
 
 
@@ -64,12 +65,10 @@ def test_evaluations_stop_replaying_with_the_steps(gpu):
 
 
 def test_a_replay_with_other_results_is_not_used(gpu, monkeypatch):
-    def capture_graph(function, device):
-        # It is wrong from the first replay of the last round on.
-        errors = chain(repeat(0.0, 4 + 4 + 3 + 4), repeat(1e-3))
-        return lambda: function().add_(next(errors))
-
-    monkeypatch.setattr(forward_graph, "_capture_graph", capture_graph)
+    # It is wrong from the first replay of the last round on.
+    errors = chain(repeat(0.0, 4 + 4 + 3 + 4), repeat(1e-3))
+    stream = SimpleNamespace(capture=lambda call: call, run=lambda call: call().add_(next(errors)))
+    monkeypatch.setattr(forward_graph, "GraphStream", lambda _: stream)
     assert count_replays(layers.keep) == [4, 4, 3, 4, 1]
 
 

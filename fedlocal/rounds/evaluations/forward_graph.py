@@ -8,6 +8,7 @@ before the capture, with the same arguments. Otherwise the run calls the model f
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -118,10 +119,10 @@ class ForwardGraph:
             return
         self._operations = log.operations
         self._output = torch.empty_like(output)
+        stream = GraphStream(output.device)
         with suppress(CaptureFailed):
-            self._replay = _capture_graph(
-                lambda: self._output.copy_(forward(*self._arguments)), output.device
-            )
+            graph = stream.capture(lambda: self._output.copy_(forward(*self._arguments)))
+            self._replay = partial(stream.run, graph)
 
     def _replay_batch(self, batch: Tensor) -> Tensor:
         """Return the outputs on a batch, as a new tensor."""
@@ -135,19 +136,6 @@ class ForwardGraph:
         self._is_off = True
         self._replay = None
         self._arguments = self._output = ()
-
-
-def _capture_graph(function: Callable[[], Tensor], device: torch.device) -> Callable[[], None]:
-    """Capture a function; return its replay, which is ordered among the caller's other work."""
-    stream = GraphStream(device)
-    launch, _ = stream.capture(function)
-
-    def replay() -> None:
-        stream.fork()
-        stream.launch(launch)
-        stream.join()
-
-    return replay
 
 
 class _OperationLog(LightweightDispatchMode):

@@ -41,8 +41,8 @@ class GraphStream:
         self._graphs = _GRAPHS_BY_STREAM.setdefault(self._stream, _Graphs())
         self.pool_bytes = 0
 
-    def capture[Result](self, function: Callable[[], Result]) -> tuple[Callable[[], None], Result]:
-        """Capture a function of static tensors; return the graph's replay and its static result.
+    def capture(self, function: Callable[[], object]) -> Callable[[], None]:
+        """Capture a function that reads and writes static tensors, and return its graph's replay.
 
         The function is called once before, so that libraries choose their algorithms and allocate
         the workspaces of this stream.
@@ -60,7 +60,7 @@ class GraphStream:
                 # A capture cannot free cached memory.
                 cuda.empty_cache()
                 with self._record_graph(self._pool) as graph:
-                    result = function()
+                    function()
             except Exception as error:
                 # A failed capture leaves torch's generator unusable until the next capture ends.
                 with suppress(RuntimeError), self._record_graph(None):
@@ -69,7 +69,15 @@ class GraphStream:
             finally:
                 self._stream.synchronize()
         self.pool_bytes += cuda.memory_reserved(self._device) - before
-        return graph.replay, result
+        return graph.replay
+
+    def run(self, replay: Callable[[], None]) -> None:
+        """Replay a graph of this stream once, in order with the work of the caller's stream."""
+        self.fork()
+        try:
+            self.launch(replay)
+        finally:
+            self.join()
 
     def fork(self) -> None:
         """Let this stream wait for the caller's work so far, such as the inputs of a graph."""
