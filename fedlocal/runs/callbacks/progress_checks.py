@@ -277,7 +277,7 @@ class DurationEstimator(Callback):
 
     def _count_evaluations(self, run: Snapshot, after: int, until: int) -> int:
         """Count the evaluations after round `after`, up to and including round `until`."""
-        every = self.schedule.every
+        every = self.schedule.interval
         has_extra_final = until == run.rounds and until % every != 0
         return until // every - after // every + has_extra_final
 
