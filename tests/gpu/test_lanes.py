@@ -252,9 +252,9 @@ def test_a_lane_that_is_not_awaited_is_a_race(gpu, monkeypatch):
         train(3)
 
 
-@pytest.mark.parametrize("lanes", [0, 17, 2.5, "2", True])
+@pytest.mark.parametrize("lanes", [0, 17, 2.0, "2", True])
 def test_a_bad_number_of_lanes_is_refused(lanes):
-    with pytest.raises(ValueError, match="lanes must be from 1 to 16, or null"):
+    with pytest.raises(ValueError, match=r"lanes must be .*; null \(None\) chooses"):
         Vmapped(lanes=lanes)
 
 
