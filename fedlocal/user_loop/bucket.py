@@ -54,11 +54,12 @@ from fedlocal.slots import Round, View
 from fedlocal.slots.outer.base import scale_momentum
 from fedlocal.slots.strategy import Strategy
 from fedlocal.user_loop.agreement import CommonRound
-from fedlocal.user_loop.model import Slices, copy_to_device
+from fedlocal.user_loop.model import Slices
 from fedlocal.user_loop.optimizer import UserOptimizer
 from fedlocal.user_loop.requirements import NO_GRADIENTS, SECOND_GRADIENT, SIMULATE
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.running_sums import RunningSums, are_proportional, drop_proportional_weights
+from fedlocal.vectors.transfers import copy_to_device
 from fedlocal.vectors.trees import Tree, expand, is_present, leaves, tree_map
 
 # This worker's index among the clients that it trains.

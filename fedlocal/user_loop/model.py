@@ -271,13 +271,6 @@ def _split_rows(tensor: Tensor, limit: int) -> list[Rows]:
     return [slice(first, first + count) for first in range(0, len(tensor), count)]
 
 
-def copy_to_device(tensor: Tensor, device: torch.device) -> Tensor:
-    """Return a small tensor on the device; with CUDA, the copy is only queued."""
-    if device.type != "cuda" or not tensor.is_cpu:
-        return tensor.to(device)
-    return tensor.contiguous().pin_memory().to(device, non_blocking=True)
-
-
 def copy_to_cpu(tensors: Iterable[Tensor]) -> list[Tensor]:
     """Return the tensors on the CPU, after one wait for each CUDA device."""
     tensors = [*tensors]

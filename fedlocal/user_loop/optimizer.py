@@ -16,8 +16,8 @@ from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.correction.regularizers import Proximal
 from fedlocal.slots.inner.base import BROKEN_BY_BUFFERS, Buffered, Buffers
 from fedlocal.slots.strategy import Strategy
-from fedlocal.user_loop.model import copy_to_device
 from fedlocal.user_loop.requirements import describe_nonlinear_steps
+from fedlocal.vectors.transfers import copy_to_device
 from fedlocal.vectors.trees import Tree
 
 StepArguments = tuple[tuple[Any, ...], dict[str, Any]]

@@ -39,7 +39,7 @@ def copy_to_device(tree: Tree, device: torch.device) -> Tree:
         ]
 
     # Torch reuses pinned memory only after its copy has finished.
-    pinned = torch.empty(total, dtype=torch.uint8, pin_memory=True)
+    pinned = torch.empty(total, dtype=torch.uint8, device="cpu", pin_memory=True)
     for view, source in zip(list_views(pinned), sources, strict=True):
         view.copy_(source)
     copies = iter(list_views(pinned.to(device, non_blocking=True)))
