@@ -2,6 +2,7 @@
 
 import gc
 import logging
+from collections import Counter
 from dataclasses import replace
 from functools import cache, partial
 from math import ceil
@@ -23,6 +24,7 @@ from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime.lane import Lane, _is_replay_close
 from fedlocal.runtime.round_parts import split_clients_into_fixed_sizes
+from fedlocal.runtime.tracing import layer_updates
 from fedlocal.runtime.tracing.backends import BackendSelector
 from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.slots.period import Epochs
@@ -166,6 +168,54 @@ def test_a_run_by_replays_has_the_numbers_of_the_cpu(gpu, name):
     assert gpu.count["replays"] and CAPTURED in ours.runner.about
 
 
+@pytest.fixture
+def by_layer(monkeypatch):
+    """Treat layers of a few entries as large; return the graphs whose update is split."""
+    split, pieces = [], layer_updates._iter_layer_segments
+    monkeypatch.setattr(layer_updates, "LARGE_LAYER", 2)
+    monkeypatch.setattr(layer_updates, "MIN_WRITE_SHARE", 0)
+    monkeypatch.setattr(
+        layer_updates, "_iter_layer_segments", lambda *given: split.append(1) or pieces(*given)
+    )
+    return split
+
+
+@pytest.mark.extended
+@pytest.mark.each_value(keep=["fedavg-1"])
+@pytest.mark.parametrize("size", [1, None])
+@pytest.mark.parametrize(
+    "name",
+    [*BASIC, *(pytest.param(*one.values, id=one.id, marks=pytest.mark.slow) for one in OTHERS)],
+)
+def test_an_update_by_layer_has_the_numbers_of_the_cpu(gpu, by_layer, name, size):
+    runtime = Vmapped(size, program="recorded")
+    ours, theirs = (ragged.simulation(strategy_of(name), runtime, 2, device=d) for d in DEVICES)
+    assert_close(final(ours), final(theirs))
+    assert CAPTURED in ours.runner.about
+    assert by_layer or name not in ("fedavg", "local_sgd", "scaffold", "vrl_sgd")
+
+
+def joined(*parts):
+    return torch.cat([part.reshape(-1) for part in parts])
+
+
+# Each step with whether it is split. The state has 12 entries, and a row has 4.
+LAYERS = {
+    "small parts between": (lambda x, r, _: x - joined(r * 2, r[0], r[1], r + 1, r[:2]), True),
+    "only large parts": (lambda x, r, _: x - joined(r * 2, r + 1, r * r), True),
+    "a layer as a gradient": (lambda x, r, _: x - joined(r * 2, x[:4], x[4:8]), True),
+    "a norm of the whole": (lambda x, r, _: x - (g := joined(r * 2, r + 1, r)) / g.norm(), False),
+}
+
+
+@pytest.mark.parametrize("name", LAYERS)
+def test_an_update_by_layer_reads_no_overwritten_entry(gpu, by_layer, name):
+    (step, is_split), x, rows = LAYERS[name], torch.rand(12), torch.rand(3, 4)
+    found = captured(step)(x.to("gpu"), rows.to("gpu"), ())
+    assert found.cpu().equal(scan(step, x, rows, ())) and gpu.count["replays"]
+    assert bool(by_layer) == is_split
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "between", [nn.ReLU, partial(nn.BatchNorm2d, 4), partial(nn.GroupNorm, 2, 4)]
@@ -198,7 +248,8 @@ def test_clients_with_unequal_steps_and_batches(gpu, name, size):
     runtime = Vmapped(size, program="recorded")
     ours, theirs = (ragged.simulation(strategy, runtime, 4, 0.8, device=d) for d in DEVICES)
     assert_close(final(ours), final(theirs))
-    assert 1 <= gpu.count["captures"] <= 3
+    graphs_by_lane = Counter(graph.pool for graph in gpu.graphs)
+    assert 1 <= max(graphs_by_lane.values()) <= 3 and gpu.count["captures"] == len(gpu.graphs)
 
 
 @pytest.mark.extended

@@ -18,7 +18,7 @@ from fedlocal.runtime.tracing.graph_passes import (
     substitute_fast_functions,
 )
 from fedlocal.runtime.tracing.large_updates import OUT_VARIANTS
-from fedlocal.runtime.tracing.layer_updates import hoist_ops_before_splits
+from fedlocal.runtime.tracing.layer_updates import hoist_ops_before_splits, use_per_layer_updates
 from fedlocal.runtime.tracing.layouts import (
     HOST_READS,
     enforce_kernel_input_strides,
@@ -125,7 +125,7 @@ def _rewrite_updates_in_place(graph: GraphModule) -> None:
         out.meta["val"] = new.meta["val"]
         new.target = OUT_VARIANTS[new.target]
         new.kwargs = {**new.kwargs, "out": out}
-    graph.recompile()
+    use_per_layer_updates(graph)
 
 
 def _can_overwrite(result_node: Node, input_node: Node, node_positions: dict[Node, int]) -> bool:
