@@ -12,7 +12,7 @@ from benchmarks.gpu_rounds.with_torch import train_on_lanes, train_plainly
 
 # Ours, with their functions in `strategies`.
 METHODS = {"fedlocal": "fedavg", "vrl_sgd": "vrl_sgd", "double_compression": "double_compression"}
-# Whether each tuned loop is compiled, and whether its channels are last.
+# The flags of each tuned loop: compiled, and channels-last.
 TUNED = {
     "compiled_last": (True, True),
     "compiled": (True, False),

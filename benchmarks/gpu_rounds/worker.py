@@ -31,7 +31,7 @@ type Rounds[Result] = Generator[None, tuple[str, Callable[[], nn.Module]], Resul
 
 
 class Options(NamedTuple):
-    """How to measure; `rounds` is the number of fedlocal's timed rounds."""
+    """The settings of a measurement; `rounds` is the number of fedlocal's timed rounds."""
 
     device: torch.device
     rounds: int

@@ -100,7 +100,8 @@ def fill_default_interval[Sim: AnySimulation](sim: Sim, algorithm: Algorithm, da
 
 def keep_stored_interval(folder: Path, observation: Observation) -> Observation:
     """Return a call's settings with its stored run's interval, unless they or a goal state one."""
-    evaluate, checkpoint = observation.evaluate or Evaluate(), folder.expanduser() / CHECKPOINT
+    evaluate = observation.evaluate or Evaluate()
+    checkpoint = folder.expanduser() / CHECKPOINT
     has_goal = observation.goal is not None and observation.goal.is_set
     if evaluate.every is not None or has_goal or not has_checkpoint(checkpoint):
         return observation

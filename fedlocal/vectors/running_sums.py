@@ -329,7 +329,8 @@ def _find_multiple(weights: Tensor, candidates: Tensor) -> tuple[int, float]:
         return 0, torch.nan
     # Powers of a quotient lose more than a few units of rounding.
     allowed = torch.finfo(weights.dtype).eps ** 0.5
-    weights, candidates = weights.double(), candidates.double()
+    weights = weights.double()
+    candidates = candidates.double()
     # The largest weight gives the most precise factor.
     largest = weights.abs().argmax()
     factors = (weights[largest] / candidates[:, largest]).nan_to_num(0, 0, 0)

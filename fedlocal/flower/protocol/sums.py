@@ -27,7 +27,7 @@ SUMS = "sums"
 
 
 class SumRequest(NamedTuple):
-    """What the weights of a round's sums follow from, besides the run and the uploads.
+    """The inputs of the weights of a round's sums, besides the run and the uploads.
 
     Attributes:
         plan: The plan of the whole cohort.

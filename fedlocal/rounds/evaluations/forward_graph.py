@@ -59,7 +59,7 @@ class ForwardGraph:
         self._output: Tree = ()
         self._replay: Callable[[], None] | None = None
         self._operations: list[Hashable] = []
-        # Whether a logged call has the bits of a plain one; torch may choose other kernels in it.
+        # True if a logged call has the bits of a plain one; torch may choose other kernels in it.
         self._is_log_exact = False
 
     def compute_batches(
@@ -178,7 +178,7 @@ class _OperationLog(LightweightDispatchMode):
         if isinstance(value, list | tuple):
             return tuple(map(self._describe, value))
         if not isinstance(value, Tensor) or not _is_dense_on_gpu(value):
-            # As text, since NaN differs from itself, and 0.0 equals -0.0.
+            # Values are compared as text, since NaN differs from itself, and 0.0 equals -0.0.
             return None if isinstance(value, Tensor) else repr(value)
         address = _get_address(value)
         layout = value.storage_offset(), value.stride(), *_describe_form(value)

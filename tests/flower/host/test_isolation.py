@@ -30,7 +30,7 @@ with patch.object(services, "node_ip_address_from_perspective", return_value="ou
     print(services.get_node_ip_address())
 """
 
-# What a worker of Ray does before it creates an actor that has reserved no GPU.
+# A worker of Ray does this before it creates an actor that has reserved no GPU.
 VISIBLE_GPUS = """
 import os
 from unittest.mock import patch

@@ -1,4 +1,4 @@
-"""What an operation reads and writes, and how much work it is."""
+"""The reads, writes and work of an operation."""
 
 from functools import cache
 from types import SimpleNamespace

@@ -29,7 +29,7 @@ class Clock:
         self.time = max(self.time, other.time)
 
 
-# What the host has awaited; all later work comes after it.
+# The work that the host has awaited; all later work comes after it.
 host = Clock()
 # The streams by device and number, of which 0 is the default stream; the calls of `Stream`.
 _streams, _requests = {}, Counter()
