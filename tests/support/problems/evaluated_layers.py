@@ -15,7 +15,7 @@ from strategies import fedavg
 ROUNDS = 5
 # With batches of 4, the test set has four full ones and a short one.
 TEST_SIZE = 18
-# What a callback changes after round 2.
+# The values that a callback changes after round 2.
 CHANGING = {}
 
 
