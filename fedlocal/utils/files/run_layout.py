@@ -77,7 +77,9 @@ REQUESTED_STEPS = "requested_steps.json"
 SWEEP = "multirun.yaml"
 # The copy of conf/ from which the jobs are composed.
 STORED_CONF = "stored_conf.json"
-# With `tune=`: the choices, and the runs that reports show.
+# What a grid sweep consists of, and the folder of each job.
+PLAN = "plan.json"
+# With `tune=`: the choices of the plan, for the user's own programs.
 TUNING = "tuning.json"
 # Runs of earlier code that were computed again. Reports and listings do not look into it.
 STALE = ".stale"
