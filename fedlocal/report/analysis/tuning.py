@@ -5,7 +5,13 @@ from math import isfinite
 from pathlib import Path
 from statistics import fmean
 
-from fedlocal.report.analysis.metrics import HIDDEN_METRICS, get_last_value, list_final_values
+from fedlocal.report.analysis.metrics import (
+    CLIENT_ACCURACY,
+    HIDDEN_METRICS,
+    get_last_value,
+    list_final_values,
+    list_logged_metrics,
+)
 from fedlocal.report.analysis.results import (
     Target,
     explain_unknown_direction,
@@ -15,7 +21,8 @@ from fedlocal.report.analysis.results import (
     has_stopped_at_target,
 )
 from fedlocal.report.choices import Choice, Criterion, Trial, load_tuning_record
-from fedlocal.report.runs import FinishedRun, list_logged_values
+from fedlocal.report.plan import Cell, Plan
+from fedlocal.report.runs import FinishedRun, list_logged_values, read_run
 from fedlocal.report.selection.groups import Caveat, Group, list_runs, list_settings
 from fedlocal.report.settings import (
     abridge_list,
@@ -26,6 +33,44 @@ from fedlocal.report.settings import (
 from fedlocal.rounds.evaluations.columns import TRAIN_OBJECTIVE
 
 DEFAULT_SELECTION_METRICS = ("validation_accuracy", "validation_loss")
+
+
+def choose_candidate(sweep_folder: Path, plan: Plan, cell: Cell) -> Choice:
+    """Return the results of a cell's candidates, whose tuning runs have all finished.
+
+    Raises:
+        ValueError: A run is damaged, or lacks the metric that decides.
+    """
+    runs = {one: read_run(sweep_folder / str(one), str(one)) for one in cell.tuning_runs}
+    return compare_tuning_runs(runs, plan, cell)
+
+
+def compare_tuning_runs(runs: Mapping[int, FinishedRun], plan: Plan, cell: Cell) -> Choice:
+    """Return the results of a cell's candidates, from their `runs` by the numbers of the jobs."""
+    groups = [
+        Group("", one.values, tuple(runs[number] for number in one.tuning_runs))
+        for one in cell.candidates
+    ]
+    # The models of the baseline local_only validate on examples that their clients hold out.
+    logged = list_logged_metrics(groups)
+    own = next((key for key in (CLIENT_ACCURACY, "client_loss_mean") if key in logged), None)
+    if not plan.target:
+        return compare_candidates(groups, cell.metric or own)
+    accuracy = CLIENT_ACCURACY if own else DEFAULT_SELECTION_METRICS[0]
+    metric = (cell.metric if plan.target.get("metric") else None) or accuracy
+    sign = {"max": 1, "min": -1}.get(plan.target.get("mode", ""))
+    sign = sign or get_metric_direction(metric, groups)
+    if metric not in logged:
+        raise ValueError(
+            f"goal.target is read from {metric} of the tuning runs, which have not measured it;"
+            " give another goal.metric"
+        )
+    if not sign:
+        raise ValueError(
+            f"goal.metric={metric}: the name does not say whether larger values are better; give"
+            " goal.mode=max or goal.mode=min"
+        )
+    return _summarize_candidates(groups, Criterion(metric, sign, float(plan.target["target"])))
 
 
 def compare_candidates(candidates: Sequence[Group], metric: str | None = None) -> Choice:
@@ -39,7 +84,10 @@ def compare_candidates(candidates: Sequence[Group], metric: str | None = None) -
     Raises:
         ValueError: A run lacks the metric, or it is unknown whether larger values are better.
     """
-    criterion = _choose_criterion(candidates, metric)
+    return _summarize_candidates(candidates, _choose_criterion(candidates, metric))
+
+
+def _summarize_candidates(candidates: Sequence[Group], criterion: Criterion) -> Choice:
     common = set.intersection(*({run.seed for run in one.runs} for one in candidates))
 
     def summarize(candidate: Group) -> Trial:

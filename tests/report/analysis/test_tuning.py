@@ -5,7 +5,9 @@ from itertools import product
 import pandas as pd
 import pytest
 
+from fedlocal.report.analysis.tuning import choose_candidate
 from fedlocal.report.command import main as report
+from fedlocal.report.plan import Candidate, Cell, Plan, Project
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, cells, method_folder
 
@@ -132,3 +134,25 @@ def test_caveats_reach_differences_and_latex(tmp_path):
     for stem in ("comparison", "groups", "chosen_values"):
         latex = (tmp_path / f"{stem}.tex").read_text(encoding="utf-8")
         assert r"\rlap{$^\S$}" in latex and "% §: the chosen value is at the edge" in latex
+
+
+@pytest.mark.parametrize(
+    ("target", "metric", "chosen"),
+    [
+        ({}, None, "0.1"),
+        ({"target": 0.6}, None, "0.2"),
+        ({"target": 0.6}, "validation_loss", "0.2"),
+        ({"target": 0.8}, None, "0.1"),
+        ({"target": 0.4, "metric": "test_loss"}, "validation_loss", "0.2"),
+        ({"target": 0.6, "metric": "test_loss", "mode": "max"}, "validation_loss", "0.1"),
+    ],
+)
+def test_a_later_target_is_read_from_the_curves(tmp_path, target, metric, chosen):
+    curves = {"0.1": (0.3, 0.5, 0.9), "0.2": (0.5, 0.7, 0.7)}
+    for lr, curve in curves.items():
+        columns = {"validation_accuracy": curve, "validation_loss": [1 - one for one in curve]}
+        method_folder(tmp_path, "a", f"lr={lr}", columns=columns)
+    cell = Cell([], [Candidate({"lr": lr}, [at]) for at, lr in enumerate(curves)], metric=metric)
+    choice = choose_candidate(tmp_path, Plan(Project("."), target=target), cell)
+    assert [one.values["lr"] for one in choice.trials] == [*curves]
+    assert choice.best.values == {"lr": chosen}
