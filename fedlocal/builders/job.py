@@ -47,12 +47,18 @@ class Engine(Protocol):
         ...
 
     def run_job(
-        self, job: Job, folder: Path, about: dict[str, Any], sweep: str | None
+        self,
+        job: Job,
+        folder: Path,
+        about: dict[str, Any],
+        sweep: str | None,
+        pending_signals: Sequence[int] = (),
     ) -> list[Row]:
         """Run the job, store its results in `folder`, and return each round's metrics.
 
         `about` has the run's name, overrides and configuration; under "composed" it may have the
-        pickled `ComposedConfig` from before the build. `sweep` names its sweep, if any.
+        pickled `ComposedConfig` from before the build. `sweep` names its sweep, if any. The run
+        stops after the round in which an OS signal appears in `pending_signals`.
         """
         ...
 

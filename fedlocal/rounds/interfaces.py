@@ -374,6 +374,10 @@ class SitePopulation(ABC):
         """Return entries that complete or replace those of the run's summary."""
 
     @abstractmethod
+    def save_states(self, sim: Any, state: Any) -> AbstractContextManager[None]:
+        """Return a context in which the sites' files have this state and the last checkpoint's."""
+
+    @abstractmethod
     def count_evaluation_bytes(self, done: int, every: int) -> AbstractContextManager[None]:
         """Return a context that attributes the exchanged bytes to an evaluation.
 

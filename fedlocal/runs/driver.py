@@ -156,7 +156,9 @@ class Checkpoints(Callback):
         """Write a checkpoint now."""
         progress = run.compact_progress
         weights = self._trainer.collect_weights(progress.state)
-        save_checkpoint(self._folder, Checkpoint(self._identity, progress, weights), self._journal)
+        checkpoint = Checkpoint(self._identity, progress, weights)
+        with self._trainer.save_remote_states(progress.state):
+            save_checkpoint(self._folder, checkpoint, self._journal)
         self._timer.restart()
 
     @cached_property

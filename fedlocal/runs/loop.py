@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from math import isfinite
 from time import perf_counter
@@ -235,6 +236,10 @@ class Trainer(ABC):
     def collect_weights(self, state: State) -> dict[str, Tensor]:
         """Return the entries of the global model's `state_dict` that training changes, if any."""
         return {}
+
+    def save_remote_states(self, state: State) -> AbstractContextManager[None]:
+        """Return the context in which to write a checkpoint; sites save their part on entry."""
+        return nullcontext()
 
     def evaluate(self, state: State) -> Row:
         """Return the model's metrics, for a run that stops early between two evaluations."""

@@ -1,6 +1,7 @@
 """The trainers of a `Strategy` and of a `fedlocal.Method`, and the choice between them."""
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache, cached_property
 from time import perf_counter
 
@@ -21,7 +22,7 @@ from fedlocal.rounds.cohorts.population import InProcessPopulation
 from fedlocal.rounds.extensions.columns import TOKENS
 from fedlocal.rounds.extensions.guard import get_guard
 from fedlocal.rounds.goal import describe_missing_set
-from fedlocal.rounds.interfaces import Runner
+from fedlocal.rounds.interfaces import Runner, SitePopulation
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row, evaluate_run_state
 from fedlocal.rounds.privacy.randomness import store_key
@@ -124,6 +125,9 @@ class SlotTrainer(Trainer):
     def collect_weights(self, state: RunState) -> dict[str, Tensor]:
         return collect_strategy_weights(self.sim, state)
 
+    def save_remote_states(self, state: RunState) -> AbstractContextManager[None]:
+        return _save_site_states(self.sim, state)
+
     def evaluate(self, state: RunState) -> Row:
         return evaluate_run_state(self.sim, state)
 
@@ -222,6 +226,9 @@ class MethodTrainer(Trainer):
             return {}
         return collect_method_weights(model, state.server)
 
+    def save_remote_states(self, state: MethodState) -> AbstractContextManager[None]:
+        return _save_site_states(self.sim, state)
+
     def evaluate(self, state: MethodState) -> Row:
         _, row = evaluate_current_models(self.sim, self.server, state)
         return row
@@ -253,6 +260,13 @@ class MethodTrainer(Trainer):
                 _check_metric_was_reported(self.sim, setting, column, [*history, row])
             row.setdefault(column, None)
         return row
+
+
+def _save_site_states(
+    sim: AnySimulation, state: RunState | MethodState
+) -> AbstractContextManager[None]:
+    sites = sim.population
+    return sites.save_states(sim, state) if isinstance(sites, SitePopulation) else nullcontext()
 
 
 @cache

@@ -171,7 +171,8 @@ def test_only_the_states_of_the_cohort_move(gpu):
     few, many = (models_of_a_round(gpu, strategies.scaffold(period=1), K) for K in (20, 200))
     # A member's state and its upload of two vectors, and a few for the broadcast.
     assert max(many[:2]) < 10 * 3 + 10
-    assert many[:2] == pytest.approx(few[:2], abs=1)
+    # Among many clients, most members begin with the initial state, which is on the device.
+    assert many[0] == pytest.approx(few[0], abs=1) and many[1] <= few[1]
     assert many[2] < 1.5 * few[2]
 
 

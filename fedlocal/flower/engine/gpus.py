@@ -15,6 +15,7 @@ from fedlocal.flower.engine.engine import (
     PlacedEngine,
     choose_num_ray_actors,
 )
+from fedlocal.flower.protocol.sums import should_sum_incrementally
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.objective.checks.dry_run import TRIAL_SEED
 from fedlocal.objective.gradients import Batch
@@ -241,7 +242,9 @@ def _check_settings_for_cpu_only_nodes(
         )
 
 
-def estimate_gpu_memory(sim: AnySimulation, num_nodes: int) -> GpuMemoryEstimate | None:
+def estimate_gpu_memory(
+    sim: AnySimulation, num_nodes: int, may_send_sums: bool = False
+) -> GpuMemoryEstimate | None:
     """Estimate the GPU memory of the server and of one worker when simulating `num_nodes` nodes.
 
     Every process rebuilds the same data and models, so the estimate starts from the memory that the
@@ -264,6 +267,9 @@ def estimate_gpu_memory(sim: AnySimulation, num_nodes: int) -> GpuMemoryEstimate
         state_bytes = sum(one.nbytes for one in leaves(sim.init_client_state()))
         model_bytes = sim.start.nbytes
         step_bytes = _measure_step_memory(sim)
+        if may_send_sums and should_sum_incrementally(sim, cohort_size):
+            # Neither end stacks the uploads, and a worker holds only the states that fit.
+            cohort_size = clients_per_node = 1
     # The pool of a CUDA graph holds the activations of a step a second time.
     worker = (
         base_bytes

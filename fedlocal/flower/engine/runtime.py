@@ -2,7 +2,7 @@
 
 import re
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -25,6 +25,7 @@ from fedlocal.flower.engine.engine import (
 )
 from fedlocal.flower.engine.gpus import assign_gpus, choose_num_nodes, estimate_gpu_memory
 from fedlocal.flower.engine.shared import SharedEngine
+from fedlocal.flower.host.signal_file import SignalFile
 from fedlocal.flower.protocol.transport import WAITING_NOTICE
 from fedlocal.flower.secure.maskable import check_site_count, check_supports_secure_aggregation
 from fedlocal.flower.secure.masks import write_throwaway_keys
@@ -47,6 +48,7 @@ from fedlocal.utils.files.folder_lock import is_folder_locked
 from fedlocal.utils.files.reading import read_modification_time
 from fedlocal.utils.files.run_layout import CHECKPOINT, METRICS_CSV, NODE_STATES
 from fedlocal.utils.machine.device import count_gpus
+from fedlocal.utils.machine.interrupt import Interrupted
 from fedlocal.utils.machine.systems import quote_argument
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.run_warnings import get_logger, get_warning_log
@@ -55,7 +57,9 @@ from fedlocal.utils.text import format_count
 log = get_logger(__name__)
 
 # First line of an EngineError whose ServerApp has explained its failure.
-_EXPLAINED_FAILURE = re.compile(r"the Flower run has failed: (ConfigError|NodesMissing): (.*)")
+_EXPLAINED_FAILURE = re.compile(
+    r"the Flower run has failed: (ConfigError|NodesMissing|Interrupted): (.*)"
+)
 # A line of `report_site_participation`.
 _ATTENDANCE_LINE = re.compile(r"site \S+ sent \d+ of \d+ updates")
 _PROBLEM_LINE = re.compile(r"\b(WARNING|ERROR)\b")
@@ -121,7 +125,12 @@ class FlowerEngine(Engine):
         return [torch.device("cpu") if is_hidden else server] * self.num_nodes
 
     def run_job(
-        self, job: Job, folder: Path, about: dict[str, Any], sweep: str | None
+        self,
+        job: Job,
+        folder: Path,
+        about: dict[str, Any],
+        sweep: str | None,
+        pending_signals: Sequence[int] = (),
     ) -> list[Row]:
         """Run the job on Flower and return its rows of metrics.
 
@@ -134,6 +143,7 @@ class FlowerEngine(Engine):
                 start, or the ServerApp refuses the run.
             RankError: A node or the engine has failed twice in one round.
             EngineError: The run failed; the message contains the end of its log.
+            Interrupted: A signal arrived, and the run has stopped after its round.
         """
         if find_spec("ray") is None:
             raise ConfigError(
@@ -144,7 +154,8 @@ class FlowerEngine(Engine):
             check_supports_secure_aggregation(job.strategy_simulation)
             check_site_count(job.strategy_simulation, self.num_nodes, self.min_nodes)
         check_nodes_for_real_arrivals(job.simulation, self.num_nodes)
-        needs = estimate_gpu_memory(job.simulation, self.num_nodes)
+        may_send_sums = self.send_sums and self.min_nodes is None and not self.secure_aggregation
+        needs = estimate_gpu_memory(job.simulation, self.num_nodes, may_send_sums)
         device = get_device(job.simulation)
         engine = assign_gpus(self, about["config"]["device"], device, needs)
         config: UserConfig = {
@@ -153,6 +164,7 @@ class FlowerEngine(Engine):
             "sweep": sweep or "",
             # Next to the server's state: both ends need it to resume after the engine was killed.
             "nodes": str(folder.absolute() / CHECKPOINT / NODE_STATES),
+            "workers": engine.actors,
         }
         # The first output line of a single run has already listed these devices.
         planned = self.plan_node_devices(job.simulation)
@@ -165,7 +177,9 @@ class FlowerEngine(Engine):
             _open_engine(may_share=sweep is not None and self.reuse) as shared,
             TemporaryDirectory(dir=shared.scratch) as scratch,
             _collect_node_warnings(folder, Path(scratch), self.num_nodes, is_private) as outboxes,
+            SignalFile(Path(scratch, "signal")).forward(pending_signals) as signal_path,
         ):
+            config["signal"] = str(signal_path)
             config["fedlocal-warnings"] = outboxes
             if self.secure_aggregation:
                 (keys := Path(scratch, "keys")).mkdir()
@@ -173,7 +187,9 @@ class FlowerEngine(Engine):
                 config["keys"] = str(keys)
             composed = about.get("composed", b"")
             attempt = partial(shared.run_job, config, composed, engine, device, on_start, on_line)
-            _repeat_failed_attempts(attempt, folder)
+            _repeat_failed_attempts(attempt, folder, pending_signals)
+        if pending_signals and sweep is not None:
+            raise Interrupted("after its last round", folder, pending_signals[0])
         return read_rows(folder)
 
 
@@ -185,9 +201,11 @@ def _open_engine(may_share: bool) -> AbstractContextManager[SharedEngine]:
     return closing(SharedEngine())
 
 
-def _repeat_failed_attempts(attempt: Callable[[], None], folder: Path) -> None:
+def _repeat_failed_attempts(
+    attempt: Callable[[], None], folder: Path, pending_signals: Sequence[int]
+) -> None:
     """Run a job, and continue it after the engine or a node fails, unless a round fails twice."""
-    failed_round = 0
+    failed_rounds = set[int]()
     while True:
         try:
             return attempt()
@@ -200,15 +218,20 @@ def _repeat_failed_attempts(attempt: Callable[[], None], folder: Path) -> None:
                 kind, cause = explained.groups()
                 if kind == "ConfigError":
                     raise ConfigError(cause) from error
+                if kind == "Interrupted" and pending_signals:
+                    raise Interrupted(cause, folder, pending_signals[0]) from error
             else:
                 raise
             number = count_rounds_in_metrics(folder) + 1
-            if number <= failed_round:
+            if pending_signals:
+                # A scheduler's signal also reaches the engine's processes.
+                raise Interrupted(f"in round {number}", folder, pending_signals[0]) from error
+            if number in failed_rounds:
                 raise RankError(
-                    f"round {failed_round} has failed twice: {cause}. Remove the cause, then"
+                    f"round {number} has failed twice: {cause}. Remove the cause, then"
                     f" continue with fedlocal {quote_argument(f'resume={folder}')}"
                 ) from error
-            failed_round = number
+            failed_rounds.add(number)
             log.warning("round %d is repeated on a new engine: %s", number, cause)
 
 

@@ -35,6 +35,7 @@ from fedlocal.flower.limits.required_settings import (
 )
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node.data import SiteSplit, build_job_with_stored_split, locate_split_file
+from fedlocal.flower.node.held_states import get_worker_memory
 from fedlocal.flower.node.method_node import MethodNode
 from fedlocal.flower.node.node import Node
 from fedlocal.flower.node.private_site import (
@@ -125,7 +126,7 @@ def get_or_build_node(request: NodeRequest, limits: Limits = NO_LIMITS) -> Built
 
 def clear_node_caches() -> None:
     """Clear the caches, so that the next message rebuilds its node."""
-    for cached in (_build_cached_job, _build_cached_node, get_reseeded_node):
+    for cached in (_build_cached_job, _build_cached_node, get_reseeded_node, get_worker_memory):
         cached.cache_clear()
 
 

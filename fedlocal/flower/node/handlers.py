@@ -21,6 +21,7 @@ from fedlocal.flower.host.software import digest_code
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node.build import get_or_build_node
 from fedlocal.flower.node.data import DataHistory, SiteSplit, get_or_create_file_tracker
+from fedlocal.flower.node.held_states import HoldingStore, get_worker_memory
 from fedlocal.flower.node.masked_replies import (
     load_secure_aggregation_masker,
     rotate_one_time_key,
@@ -48,6 +49,7 @@ from fedlocal.flower.protocol.handshake import (
     read_code_digest,
     read_run_token,
 )
+from fedlocal.flower.protocol.held_states import HOLD, SAVE, read_checkpointed_states
 from fedlocal.flower.protocol.records import (
     CLOSING,
     TrainRequest,
@@ -215,8 +217,8 @@ def _dispatch_request(
     """Route a server message by its purpose, and return the content of the reply.
 
     A message asks for a handshake, a new secure aggregation key, training, evaluation, or saving
-    the final model. Training and evaluation are refused if the local data are not the version that
-    the server expects.
+    the held states or the final model. Training and evaluation are refused if the local data are
+    not the version that the server expects.
 
     The node's stored records in `node_request.kept` are updated in place.
     """
@@ -266,6 +268,16 @@ def _dispatch_request(
     request = decode_train_request(content)
     responder = StrategyResponder(node) if isinstance(node, Node) else node
     with _open_store(node, node_request, request.run) as store:
+        if HOLD in content:
+            if site.folder or node.data_digest or masker:
+                raise Refused("only the nodes of Flower's engine hold states in memory")
+            members = request.delivery.plan.members
+            checkpointed = read_checkpointed_states(content, members)
+            memory = get_worker_memory(request.run)
+            store = HoldingStore(store, memory, get_device(node.sim), checkpointed)
+            if SAVE in content:
+                store.save(request.delivery.list_counted_states())
+                return encode_reply([b"\1"] * len(members))
         task = SiteTask(node_request, request, store, masker, site, limits)
         if is_closing and site.folder:
             responder.save_models(task)

@@ -41,6 +41,24 @@ from fedlocal.utils.checks import MethodError
 
 
 @dataclass(frozen=True, eq=False)
+class _HeldPacked:
+    """The `HeldState` of a method's client."""
+
+    state: Packed
+
+    @property
+    def nbytes(self) -> int:
+        return sum(tensor.nbytes for tensor in self.state.tensors)
+
+    def copy(self) -> _HeldPacked:
+        # Like one process, which also keeps the state as the runner has returned it.
+        return self
+
+    def serialize(self) -> bytes:
+        return encode_payload(self.state)
+
+
+@dataclass(frozen=True, eq=False)
 class MethodNode(BaseNode[MethodSimulation], Responder):
     """Trains and evaluates one node's clients with a `fedlocal.Method`."""
 
@@ -73,7 +91,11 @@ class MethodNode(BaseNode[MethodSimulation], Responder):
             if LOCAL_LOSS in update.logs:
                 losses.append(update.logs[LOCAL_LOSS])
             if update.stored is not None:
-                states[CLIENT, client, index] = encode_payload(update.stored)
+                key = CLIENT, client, index
+                # The server may discard the reply, and return to the counted state.
+                counted = int(request.delivery.counted_rounds[row])
+                if not store.hold(key, _HeldPacked(update.stored), counted):
+                    states[key] = encode_payload(update.stored)
         return Response(encode_reply(payloads), states, losses)
 
     def _score_clients(self, request: TrainRequest, store: NodeStore) -> Response:
@@ -119,10 +141,7 @@ class MethodNode(BaseNode[MethodSimulation], Responder):
             _, client, counted = key
             if client not in self.clients or row not in range(len(delivery.payloads)):
                 raise ValueError(f"it asks for client {client}, which is not on this node")
-            stored = None if counted == NO_ROUND else store.read(key)
-            if counted != NO_ROUND and stored is None:
-                raise LostError(f"this node has lost the state that client {client} keeps")
-            state = None if stored is None else decode_payload(stored)[0]
+            state = None if counted == NO_ROUND else _read_state(store, key)
             yield client, decode_payload(delivery.payloads[row])[0], state
 
     @contextmanager
@@ -140,6 +159,15 @@ class MethodNode(BaseNode[MethodSimulation], Responder):
                 print_exception(error)
                 reason = describe_user_code_error(error) or f"{type(error).__name__}: {reason}"
             raise HookFailed(f"{location}: {reason}" if location else reason) from error
+
+
+def _read_state(store: NodeStore, key: StateKey) -> Packed:
+    """Return a client's held or serialized state; raise LostError if the node has neither."""
+    if isinstance(held := store.find_held(key), _HeldPacked):
+        return held.state
+    if (stored := store.read(key)) is None:
+        raise LostError(f"this node has lost the state that client {key[1]} keeps")
+    return decode_payload(stored)[0]
 
 
 def _split_error_location(error: Exception) -> tuple[str, str]:

@@ -1,13 +1,14 @@
 """Train the clients of one node, so that the server counts each client round exactly once.
 
 A request names the round from whose state each client continues; see `store.py`. Only the states of
-a round's members are read and move to the run's device.
+a round's members are read and move to the run's device, unless the store holds them there.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
-from functools import cached_property
-from typing import NamedTuple, Protocol
+from functools import cached_property, partial
+from typing import NamedTuple, Protocol, cast
 
 import numpy as np
 import torch
@@ -22,8 +23,11 @@ from fedlocal.flower.node.store import MODEL, DamagedState, NodeStore, States
 from fedlocal.flower.protocol.records import CLIENT, NO_ROUND, Delivery, StateKey, TrainRequest
 from fedlocal.flower.secure.masks import Masker
 from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.cohorts.cohort import add_client_axis_to_broadcast, build_cohort_work
+from fedlocal.rounds.cohorts.memory_needs import list_old_state_readers
 from fedlocal.rounds.cohorts.population import BroadcastReceivers
 from fedlocal.rounds.evaluations.scoring import ClientScore
+from fedlocal.rounds.interfaces import GroupRunner, TrainedGroup, argsort_by_most_steps
 from fedlocal.rounds.messages.packing import ALIGNMENT
 from fedlocal.rounds.messages.payload import unpack_broadcast, unpack_model
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
@@ -31,7 +35,14 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.compress.shifted import get_model_from_downlink_state
 from fedlocal.slots.mixing.on_graph import map_control_variates
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.trees import Tree, is_present, leaves, take, tree_map
+from fedlocal.vectors.rows import LazyRows, StackBuilder, pick_rows
+from fedlocal.vectors.running_sums import is_too_large_to_stack
+from fedlocal.vectors.trees import Tree, is_present, leaves, stack, take, tree_map
+
+# Takes the indices [n] of some members, their uploads [n, ...] and their encoding noise.
+UploadReceiver = Callable[[IntArray, tuple[Upload, Tensor]], None]
+# Returns the stacked states [n, ...] of the members with these indices [n].
+StateReader = Callable[[IntArray], ClientState]
 
 
 class StaleError(ValueError):
@@ -40,6 +51,27 @@ class StaleError(ValueError):
 
 class LostError(ValueError):
     """Raised if a node no longer has the client state from which the server asks it to continue."""
+
+
+@dataclass(frozen=True, eq=False)
+class _HeldRow:
+    """The `HeldState` of a strategy's client: a row of stacked states."""
+
+    stacked: ClientState
+    row: int
+    nbytes: int
+
+    @property
+    def state(self) -> ClientState:
+        return take(self.stacked, self.row)
+
+    def copy(self) -> _HeldRow:
+        rows = take(self.stacked, slice(self.row, self.row + 1))
+        clone = partial(Tensor.clone, memory_format=torch.contiguous_format)
+        return _HeldRow(tree_map(clone, rows), 0, self.nbytes)
+
+    def serialize(self) -> bytes:
+        return b"".join(leaf.detach().cpu().numpy().tobytes() for leaf in leaves(self.state))
 
 
 @dataclass(frozen=True, eq=False)
@@ -84,7 +116,7 @@ class Node(BaseNode[Simulation]):
     @cached_property
     def initial_client_state(self) -> ClientState:
         """A client's state before its first round, in host memory."""
-        return tree_map(Tensor.cpu, self.sim.init_client_state())
+        return tree_map(Tensor.cpu, self.sim.once(Simulation.init_client_state))
 
     @cached_property
     def initial_global_model(self) -> Tree:
@@ -97,15 +129,23 @@ class Node(BaseNode[Simulation]):
         return tree_map(Tensor.cpu, first) if self.sim.messages.can_send_deltas else ()
 
     def train(
-        self, store: NodeStore, delivery: Delivery, positions: IntArray | None = None
+        self,
+        store: NodeStore,
+        delivery: Delivery,
+        positions: IntArray | None = None,
+        start_sums: Callable[[Tree], UploadReceiver] | None = None,
     ) -> tuple[States, Upload | None]:
         """Decode the server's broadcast, and train the requested clients for one round.
 
-        The `store` is not changed. `positions` has each client's position in its batch sequence; it
-        is None with `batch_order=round`.
+        Args:
+            store: Gets the new states that it can hold. Nothing is written to it.
+            delivery: The round's plan and the broadcast.
+            positions: Each client's position in its batch sequence; None with `batch_order=round`.
+            start_sums: Returns the receiver of each group's uploads, given the global models that
+                the clients have chosen. None stacks the uploads instead.
 
         Returns:
-            The new states, and the clients' stacked uploads (None if no client is requested).
+            The new states to write, and the stacked uploads; None if summed or without clients.
 
         Raises:
             ValueError: A payload is damaged.
@@ -119,10 +159,64 @@ class Node(BaseNode[Simulation]):
             states |= _pack_states(MODEL, delivery.model_indices, plan.round_index, broadcast.model)
         if len(plan.members) == 0:
             return states, None
-        trained, uploads, _ = self._build_receivers(store, delivery, broadcast).train(positions)
-        if self._keeps_client_states:
-            states |= _pack_states(CLIENT, plan.members, plan.round_index, trained)
-        return states, uploads
+        cohort = self._build_receivers(store, delivery, broadcast)
+        stacked = StackBuilder(len(plan.members), argsort_by_most_steps(plan.steps))
+        put_in_sums = start_sums and start_sums(cohort.choice)
+        with closing(self._train_in_groups(store, delivery, cohort, positions)) as groups:
+            for group in groups:
+                if self._keeps_client_states:
+                    states |= self._hold_or_pack(store, delivery, group)
+                if put_in_sums is None:
+                    stacked.put(group.rows, group.uploads)
+                else:
+                    put_in_sums(group.rows, (group.uploads, group.noise))
+                # Free it before the next group trains.
+                del group
+        return states, stacked.rows
+
+    def _train_in_groups(
+        self,
+        store: NodeStore,
+        delivery: Delivery,
+        cohort: BroadcastReceivers,
+        positions: IntArray | None,
+    ) -> Generator[TrainedGroup]:
+        """Yield the results of a cohort that is too large to stack by group, and others at once."""
+        sim = self.sim
+        everyone = np.arange(len(cohort.plan.members))
+        is_large = len(everyone) > 1 and is_too_large_to_stack(len(everyone), len(sim.start))
+        if not (is_large and isinstance(sim.runner, GroupRunner)):
+            yield TrainedGroup(everyone, *cohort.train(positions))
+            return
+        read_states = self._open_counted_states(store, delivery)
+        work = build_cohort_work(sim, cohort.plan, lazy_noise=True, consumed_batches=positions)
+        starts = add_client_axis_to_broadcast(cohort.build_start_broadcast(lazy=True))
+        states = LazyRows(
+            everyone, lambda rows: cohort.prepare_states(read_states(rows), starts.model, rows)
+        )
+        with closing(sim.runner.trained_groups(states, starts, work)) as groups:
+            for group in groups:
+                yield group._replace(uploads=cohort.with_choice(group.uploads, group.rows))
+                del group
+
+    def _hold_or_pack(self, store: NodeStore, delivery: Delivery, group: TrainedGroup) -> States:
+        """Let the store hold a group's new states; return those that it refuses, serialized."""
+        plan = delivery.plan
+        members = plan.members[group.rows]
+        counted = delivery.counted_rounds[group.rows].tolist()
+        # Otherwise the server never returns to an earlier state, as one process does not.
+        may_revert = self.sim.once(list_old_state_readers) or self.sim.objective.writes.needs_watch
+        nbytes = sum(leaf.nbytes for leaf in leaves(group.states)) // len(members)
+        refused = []
+        for row, client in enumerate(members.tolist()):
+            key = CLIENT, client, plan.round_index
+            kept_round = counted[row] if may_revert else None
+            if not store.hold(key, _HeldRow(group.states, row, nbytes), kept_round):
+                refused.append(row)
+        if not refused:
+            return {}
+        states = pick_rows(group.states, np.array(refused))
+        return _pack_states(CLIENT, members[refused], plan.round_index, states)
 
     def compute_gradients(self, store: NodeStore, delivery: Delivery) -> Tensor:
         """Compute each requested client's full-batch gradient at the received model, [S, P].
@@ -161,10 +255,7 @@ class Node(BaseNode[Simulation]):
             torch.from_numpy(delivery.model_indices.searchsorted(delivery.plan.members))
         )
         broadcast = broadcast._replace(model=get_model_from_downlink_state(broadcast.model))
-
-        def states() -> ClientState:
-            return self._to_device(self.read_counted_states(store, delivery))
-
+        states = partial(self.read_counted_states, store, delivery)
         return BroadcastReceivers(self.sim, delivery.plan, states, broadcast, rows)
 
     def _decode_broadcast(self, store: NodeStore, delivery: Delivery) -> Broadcast:
@@ -200,21 +291,40 @@ class Node(BaseNode[Simulation]):
     def read_counted_states(self, store: NodeStore, delivery: Delivery) -> ClientState:
         """Return the requested clients' states after their last round that the server counted.
 
-        Every tensor has the shape [S, ...], and is in host memory.
+        Every tensor has the shape [S, ...], and is on the run's device.
         """
+        return self._open_counted_states(store, delivery)(np.arange(len(delivery.plan.members)))
+
+    def _open_counted_states(self, store: NodeStore, delivery: Delivery) -> StateReader:
+        """Read the members' serialized states, and return a reader that any thread may call."""
         initial = self.initial_client_state
         if not self._keeps_client_states:
-            return initial
+            return lambda rows: initial
         keys = delivery.list_counted_states()
-        stored = {key: store.read(key) for key in keys if key[2] != NO_ROUND}
+        stored = {
+            key: store.read(key) for key in keys if key[2] != NO_ROUND and not store.find_held(key)
+        }
         if lost := [client for (_, client, _), data in stored.items() if data is None]:
             raise LostError(f"this node has lost the state that clients {lost} keep between rounds")
-        states = _unpack_states([*map(stored.get, keys)], initial)
-        if self.resets_corrections:
-            return states._replace(
-                correction=_unpack_states([None] * len(keys), initial.correction)
-            )
-        return states
+
+        def find_on_device(key: StateKey) -> ClientState:
+            if key[2] == NO_ROUND:
+                return self.sim.once(Simulation.init_client_state)
+            return cast(_HeldRow, store.find_held(key)).state
+
+        def read_states(rows: IntArray) -> ClientState:
+            wanted = [keys[row] for row in rows.tolist()]
+            serialized = [stored[key] for key in wanted if key in stored]
+            states = self._to_device(_unpack_states(serialized, initial)) if serialized else initial
+            if len(serialized) < len(wanted):
+                loaded = (take(states, row) for row in range(len(serialized)))
+                states = stack([next(loaded) if k in stored else find_on_device(k) for k in wanted])
+            if self.resets_corrections:
+                correction = _unpack_states([None] * len(wanted), initial.correction)
+                return states._replace(correction=self._to_device(correction))
+            return states
+
+        return read_states
 
     def _to_device(self, tree: Tree) -> Tree:
         return tree_map(lambda t: t.to(self.sim.start.device), tree)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
 from time import time
-from typing import Any, Protocol
+from typing import Any, Protocol, Self
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
@@ -42,15 +42,32 @@ ARRAYS = "arrays"
 RETENTION_SECONDS = 30 * 24 * 3600
 
 
+class HeldState(Protocol):
+    """A client's state as tensors, which a worker may hold between messages."""
+
+    @property
+    def nbytes(self) -> int:
+        """The size of its tensors."""
+        ...
+
+    def copy(self) -> Self:
+        """Return the state in memory that it shares with no other client's."""
+        ...
+
+    def serialize(self) -> bytes:
+        """Return the bytes that a store keeps."""
+        ...
+
+
 class NodeStore(Protocol):
-    """The serialized states of one run on one node."""
+    """The states of one run on one node. They are serialized, unless the store holds them."""
 
     def read(self, key: StateKey) -> bytes | None:
         """Return a state; None if the node does not have it."""
         ...
 
     def write(self, states: States, kept: Iterable[StateKey]) -> None:
-        """Delete the states that differ from a `kept` key only in their round, then add `states`.
+        """Delete the other rounds of the clients and models in `kept`, then add `states`.
 
         A kill leaves either all of these changes or none.
         """
@@ -59,6 +76,18 @@ class NodeStore(Protocol):
     def find_last_round(self) -> int:
         """Return the last round that has produced a client's state; `NO_ROUND` for none."""
         ...
+
+    def find_held(self, key: StateKey) -> HeldState | None:
+        """Return a client's state if it is held; otherwise `read` may have it."""
+        return None
+
+    def hold(self, key: StateKey, state: HeldState, kept_round: int | None) -> bool:
+        """Hold a client's new state, and free its others but that of `kept_round`.
+
+        Returns:
+            Whether the state is held. If not, the caller must `write` it.
+        """
+        return False
 
 
 class RecordStore(NodeStore):
@@ -76,18 +105,22 @@ class RecordStore(NodeStore):
         return self._arrays[key].data if key in self._arrays else None
 
     def write(self, states: States, kept: Iterable[StateKey]) -> None:
-        rounds = {key[:2]: key[2] for key in kept}
-        self._arrays = {
-            key: array
-            for key, array in self._arrays.items()
-            if rounds.get(key[:2], key[2]) == key[2]
-        } | {key: bytes_to_array(data) for key, data in states.items()}
+        for key in _list_superseded(self._arrays, kept):
+            del self._arrays[key]
+        self._arrays |= {key: bytes_to_array(data) for key, data in states.items()}
         named = {" ".join(map(str, key)): array for key, array in self._arrays.items()}
         self._records[_STATES_RECORD] = ArrayRecord(named)
         self._records[_RUN_RECORD] = ConfigRecord({"run": self._run})
 
     def find_last_round(self) -> int:
         return max((key[2] for key in self._arrays if key[0] == CLIENT), default=NO_ROUND)
+
+
+def _list_superseded(stored: Iterable[StateKey], kept: Iterable[StateKey]) -> list[StateKey]:
+    """Return the stored keys that are not kept, although another round of their owner is."""
+    kept = {*kept}
+    owners = {key[:2] for key in kept}
+    return [key for key in stored if key[:2] in owners and key not in kept]
 
 
 def _parse_key(name: str) -> StateKey:
@@ -109,11 +142,13 @@ class _FileStore(NodeStore):
         return b"".join(data for _, data in parts) if parts else None
 
     def write(self, states: States, kept: Iterable[StateKey]) -> None:
+        kept = [*kept]
+        query = "SELECT DISTINCT kind, id, round FROM states WHERE kind = ? AND id = ?"
         with self._database as database:
-            database.executemany(
-                "DELETE FROM states WHERE kind = ? AND id = ? AND round != ?", kept
-            )
-            database.executemany("DELETE FROM states WHERE (kind, id, round) = (?,?,?)", states)
+            owners = dict.fromkeys(key[:2] for key in kept)
+            stored = [key for owner in owners for key in database.execute(query, owner)]
+            deleted = [*_list_superseded(stored, kept), *states]
+            database.executemany("DELETE FROM states WHERE (kind, id, round) = (?,?,?)", deleted)
             database.executemany("INSERT INTO states VALUES (?,?,?,?,?,?)", _split_states(states))
 
     def find_last_round(self) -> int:

@@ -16,7 +16,7 @@ from fedlocal.flower.node.masked_replies import (
     open_masked_sum_session,
 )
 from fedlocal.flower.node.models import save_final_models
-from fedlocal.flower.node.node import Node, Responder, Response, SiteTask
+from fedlocal.flower.node.node import Node, Responder, Response, SiteTask, UploadReceiver
 from fedlocal.flower.node.private_site import (
     apply_requested_noise_increase,
     charge_steps_to_privacy_budget,
@@ -33,13 +33,16 @@ from fedlocal.flower.protocol.records import (
     read_restart_seed,
 )
 from fedlocal.flower.protocol.refusals import Refused
-from fedlocal.flower.protocol.sums import SUMS, encode_summed_reply
+from fedlocal.flower.protocol.sums import SUMS, create_node_sums, encode_summed_reply
+from fedlocal.rounds.cohorts.cohort import restrict_plan_members
+from fedlocal.rounds.cohorts.streaming import UploadSums
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
 from fedlocal.rounds.privacy.randomness import has_node_noise
-from fedlocal.rounds.run_state import Upload
+from fedlocal.rounds.run_state import RoundPlan, Upload
 from fedlocal.rounds.simulation import find_lr_schedule_round
-from fedlocal.vectors.trees import take
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.trees import Tree, take
 
 
 @dataclass(frozen=True)
@@ -108,29 +111,44 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
         if masked_sum:
             return Response(masked_sum.mask_gradients(gradients))
         return Response(_encode_vector_reply(node, request, gradients))
+    if is_summed and len(delivery.plan.members):
+        return _train_and_sum(node, task, positions)
     with charge_steps_to_privacy_budget(node, store, request, limits):
         states, uploads = node.train(store, delivery, positions)
     if masked_sum:
         reply = masked_sum.mask_uploads(uploads)
-    elif is_summed and uploads is not None:
-        if node.sim.tracing.last_check_round == node.sim.tracing.round_number:
-            # A message that does not fit its declared format fails here as in a deployment.
-            _encode_upload_reply(node, request, uploads)
-        reply = encode_summed_reply(node.sim, node_request.content, delivery.plan.members, uploads)
     else:
-        reply = _encode_upload_reply(node, request, uploads)
+        reply = _encode_upload_reply(node, delivery.plan, uploads)
     losses = () if uploads is None or node.sim.objective.private else uploads.loss.tolist()
     return Response(reply, states, losses)
 
 
-def _encode_upload_reply(
-    node: Node, train_request: TrainRequest, uploads: Upload | None
-) -> RecordDict:
+def _train_and_sum(node: Node, task: SiteTask, positions: IntArray | None) -> Response:
+    """Train the requested clients, and add up their uploads a group at a time."""
+    delivery = task.request.delivery
+    plan = delivery.plan
+    is_checked = node.sim.tracing.last_check_round == node.sim.tracing.round_number
+    started = list[UploadSums]()
+
+    def start_sums(choice: Tree) -> UploadReceiver:
+        started.append(create_node_sums(node.sim, task.message.content, plan.members, choice))
+        return add_group
+
+    def add_group(rows: IntArray, group: tuple[Upload, Tensor]) -> None:
+        if is_checked:
+            # A message that does not fit its declared format fails here as in a deployment.
+            _encode_upload_reply(node, restrict_plan_members(plan, rows), group[0])
+        started[0].put(rows, group)
+
+    states, _ = node.train(task.store, delivery, positions, start_sums)
+    return Response(encode_summed_reply(started[0]), states)
+
+
+def _encode_upload_reply(node: Node, plan: RoundPlan, uploads: Upload | None) -> RecordDict:
     """Serialize the clients' training results into the reply to the server, one payload each.
 
-    `uploads` has one row for each client in the request, and is None if the request has no clients.
+    `uploads` has one row for each member of the plan, and is None if the plan has no members.
     """
-    plan = train_request.delivery.plan
     dtype = node.sim.start.dtype
     payloads = []
     for row, (client, steps) in enumerate(zip(plan.members, plan.steps, strict=True)):

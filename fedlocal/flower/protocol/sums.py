@@ -14,12 +14,14 @@ from torch import Tensor
 
 from fedlocal.flower.protocol.plain_records import PAYLOADS, bytes_to_array
 from fedlocal.flower.protocol.records import encode_reply
-from fedlocal.rounds.cohorts.cohort import draw_uplink_randomness
+from fedlocal.rounds.cohorts.memory_needs import list_individual_update_readers
 from fedlocal.rounds.cohorts.streaming import PartialUploads, UploadSums
-from fedlocal.rounds.run_state import RoundPlan, RunState, ServerState, Upload
+from fedlocal.rounds.extensions.base import has_synchronous_rounds
+from fedlocal.rounds.run_state import RoundPlan, RunState, ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import from_plain, to_plain
 from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.running_sums import is_too_large_to_stack
 from fedlocal.vectors.trees import Tree, tree_map
 
 # The record of a training request that asks for sums.
@@ -40,18 +42,31 @@ class SumRequest(NamedTuple):
     num_models: int
 
 
+def should_sum_incrementally(sim: Simulation, num_uploads: int) -> bool:
+    """Return whether to add up a round's client uploads one at a time, to save memory.
+
+    This is done if `num_uploads` model updates are too large to stack in one tensor, and the run
+    can work with their sums alone.
+    """
+    return (
+        is_too_large_to_stack(num_uploads, len(sim.start))
+        and has_synchronous_rounds(sim)
+        and not sim.once(list_individual_update_readers)
+    )
+
+
 def encode_sum_request(state: RunState, plan: RoundPlan) -> ArrayRecord:
     """Return the record `SUMS` of a round, which is the same for all nodes."""
     request = SumRequest(plan, state.server.mixing, len(state.server.anchor))
     return ArrayRecord({PAYLOADS: bytes_to_array(_serialize(request))})
 
 
-def encode_summed_reply(
-    sim: Simulation, content: RecordDict, members: IntArray, uploads: Upload
-) -> RecordDict:
-    """Add up the uploads [n, ...] of a node's members, as the request `content` asks.
+def create_node_sums(
+    sim: Simulation, content: RecordDict, members: IntArray, choice: Tree
+) -> UploadSums:
+    """Return empty sums for the uploads of a node's members, as the request `content` asks.
 
-    The first member's payload holds the sums and the numbers of all, and the others are empty.
+    `choice` has the index of each member's global model, [n]; it is () unless clients choose.
     """
     data = content.array_records[SUMS][PAYLOADS].data
     plan, mixing, num_models = _deserialize(data, sim.start.device)
@@ -62,11 +77,14 @@ def encode_summed_reply(
     state = _create_blank(RunState, server=server)
     # The choice of a neighbor stands in for that of another node's member.
     nearest = torch.from_numpy(places.searchsorted(np.arange(len(plan.members))))
-    choice = tree_map(lambda own: own[nearest.clamp(max=len(own) - 1)], uploads.choice)
-    sums = UploadSums(sim, state, plan, plan.members, choice, places=places)
-    noise = draw_uplink_randomness(sim, plan.round_index, members)
-    sums.put(np.arange(len(members)), (uploads, noise))
-    return encode_reply([_serialize(sums.build_partial()), *[b""] * (len(members) - 1)])
+    choice = tree_map(lambda own: own[nearest.clamp(max=len(own) - 1)], choice)
+    return UploadSums(sim, state, plan, plan.members, choice, places=places)
+
+
+def encode_summed_reply(sums: UploadSums) -> RecordDict:
+    """Return a reply with the sums and all members' numbers in the first member's payload."""
+    partial = sums.build_partial()
+    return encode_reply([_serialize(partial), *[b""] * (len(partial.places) - 1)])
 
 
 def decode_summed_payload(client: int, data: bytes) -> PartialUploads | None:

@@ -17,6 +17,7 @@ from fedlocal.flower.host.polling import choose_poll_interval
 from fedlocal.flower.protocol.plain_records import restore_merged_records
 from fedlocal.flower.protocol.refusals import (
     HOOK_FAILED,
+    LOST_STATE,
     REQUEST_FAILED,
     RUN_MISMATCH,
     decode_refusal,
@@ -319,7 +320,8 @@ class StrictGrid:
                 reason = read_last_error_line(reply) or "no reason given"
             else:
                 cause, text = decode_refusal(reply.content) or ("", "")
-                reason = text if cause in (REQUEST_FAILED, HOOK_FAILED, RUN_MISMATCH) else ""
+                is_failure = cause in (REQUEST_FAILED, HOOK_FAILED, RUN_MISMATCH, LOST_STATE)
+                reason = text if is_failure else ""
             if reason:
                 raise self._build_error(request, f"failed: {reason}")
         return replies

@@ -221,6 +221,10 @@ def send_requests_once(
         record.charge(plans)
     elif message_type == "train":
         _record_noisy_rounds(registry, plans)
+    if registry.checkpointed is not None:
+        for partition, request in requests.items():
+            content = serialized_requests[partition]
+            registry.checkpointed.add_to_request(content, request.plan.members)
     contents = {p: finalize_request(registry, serialized_requests[p]) for p in requests}
     group = str(next(iter(requests.values())).plan.round_index)
     replies = dict[int, RecordDict]()

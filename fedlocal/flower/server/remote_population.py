@@ -7,9 +7,10 @@ add such uploads themselves; see `SummingNodes`.
 """
 
 import gc
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,26 +21,33 @@ from rich.filesize import decimal
 from torch import Tensor
 
 from fedlocal.flower.protocol.records import NO_ROUND, decode_score, map_clients_to_partitions
-from fedlocal.flower.protocol.sites import Site, has_default_names
-from fedlocal.flower.protocol.sums import SUMS, decode_summed_payload, encode_sum_request
+from fedlocal.flower.protocol.sites import has_default_names
+from fedlocal.flower.protocol.sums import (
+    SUMS,
+    decode_summed_payload,
+    encode_sum_request,
+    should_sum_incrementally,
+)
 from fedlocal.flower.server.attendance import summarize_sites
+from fedlocal.flower.server.evaluation_cache import EvaluationCache
 from fedlocal.flower.server.quorum import request_until_quorum
 from fedlocal.flower.server.round_requests import (
     PayloadReader,
     RemoteClients,
     Request,
     build_round_requests,
+    build_save_requests,
     create_flat_vector_decoder,
     create_upload_decoder,
     serialize_requests,
+    serialize_save_requests,
 )
 from fedlocal.flower.server.site_data import DataChanged, list_sites_with_changed_data
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.methods.simulation import AnySimulation
+from fedlocal.methods.simulation import AnySimulation, MethodState
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.cohorts.client_table import concatenate_on_disk
-from fedlocal.rounds.cohorts.memory_needs import list_individual_update_readers
 from fedlocal.rounds.cohorts.streaming import UploadSums
 from fedlocal.rounds.evaluations.client_columns import (
     is_optional_score,
@@ -48,58 +56,19 @@ from fedlocal.rounds.evaluations.client_columns import (
 )
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, plan_evaluation
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.interfaces import SitePopulation, argsort_by_most_steps
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.exchanged_bytes import build_exchanged_bytes_summary
 from fedlocal.rounds.messages.formats import draw_compression_randomness
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, select_global_models
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.settings.errors import ConfigError
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.machine.memory import LARGEST_BLOCK_BYTES, release_freed_memory
 from fedlocal.vectors.rng import Purpose
-from fedlocal.vectors.rows import unwrap_shared_rows
-from fedlocal.vectors.running_sums import count_rows_per_block, is_too_large_to_stack
+from fedlocal.vectors.running_sums import count_rows_per_block
 from fedlocal.vectors.transfers import copy_to_device
 from fedlocal.vectors.trees import concatenate, expand, is_absent, leaves, stack, take, tree_map
-
-
-class EvaluationCache:
-    """Caches the models and scores fetched from the sites, until the run's state or data change."""
-
-    def __init__(self) -> None:
-        self._state_key: Hashable = None
-        self._answers: dict[Hashable, dict[int, Any]] = {}
-
-    def fetch(
-        self,
-        state: RunState,
-        sites: Sequence[Site],
-        plan: RoundPlan,
-        ask: Callable[[], dict[int, Any]],
-    ) -> dict[int, Any]:
-        """Return the evaluation results of a plan by client; `ask` is called on a cache miss."""
-        # A state that is saved to a checkpoint and loaded again has the same key.
-        broadcast = unwrap_shared_rows((state.server.anchor, state.server.buffers))
-        state_key = (
-            state.round_index,
-            state.clients.counted.tobytes(),
-            tuple(map(params_sha256, leaves(broadcast))),
-            tuple((site.examples, site.data_version) for site in sites),
-        )
-        if state_key != self._state_key:
-            self.clear()
-            self._state_key = state_key
-        request = plan.scores, plan.members.tobytes()
-        if request not in self._answers:
-            self._answers[request] = ask()
-        return self._answers[request]
-
-    def clear(self) -> None:
-        """Free the answers, which may hold a model for each client."""
-        self._answers.clear()
 
 
 @dataclass(frozen=True, eq=False)
@@ -127,6 +96,23 @@ class RemoteSites(SitePopulation):
         return RemoteClients(
             self.registry.token, self.registry.list_machines(), np.full(count, NO_ROUND)
         )
+
+    @contextmanager
+    def save_states(self, sim: AnySimulation, state: RunState | MethodState) -> Iterator[None]:
+        checkpointed = self.registry.checkpointed
+        if checkpointed is None:
+            yield
+            return
+        remote = state.clients
+        if not isinstance(sim, Simulation) or sim.once(_has_client_states):
+            changed = np.flatnonzero(remote.counted != checkpointed.rounds)
+            requests = build_save_requests(remote, changed, state.round_index)
+            write = partial(serialize_save_requests, remote, self.registry.run_spec)
+            request_until_quorum(
+                sim, self.registry, "evaluate", requests, write, lambda *_: None, None
+            )
+        yield
+        checkpointed.rounds = remote.counted
 
     @contextmanager
     def count_training_bytes(self, every: int) -> Iterator[None]:
@@ -212,11 +198,11 @@ class FlowerNodes(RemoteSites):
     ) -> tuple[RemoteClients, Answers]:
         """Train the plan's members; return (new server-side client state, their answers)."""
         read = create_upload_decoder(sim, plan)
-        if _should_sum_incrementally(sim, len(plan.members)):
+        if should_sum_incrementally(sim, len(plan.members)):
             read = _create_offloading_decoder(sim, read, self.registry.folder)
         uploads, reached = self.request_training(sim, state, plan, read)
         remote = state.clients._replace(machines=self.registry.list_machines())
-        if not _should_sum_incrementally(sim, len(uploads)):
+        if not should_sum_incrementally(sim, len(uploads)):
             return accept_and_stack_uploads(sim, remote, plan, uploads, reached)
         answers = _sum_uploads_incrementally(sim, state, plan, uploads, reached)
         return _mark_round_accepted(remote, plan, answers.members), answers
@@ -329,6 +315,10 @@ class FlowerNodes(RemoteSites):
         Returns:
             The decoded replies by client, and the clients that have received the broadcast.
         """
+        checkpointed = self.registry.checkpointed
+        if checkpointed is not None and checkpointed.first_round == state.round_index:
+            # After a rollback, a node's copy of the global model is that of a later round.
+            plan = plan._replace(current=np.zeros_like(plan.current))
         requests = build_round_requests(sim, state.clients, plan)
 
         def write(asked: dict[int, Request]) -> dict[int, RecordDict]:
@@ -362,7 +352,7 @@ class SummingNodes(FlowerNodes):
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[RemoteClients, Answers]:
         members = plan.members
-        if not _should_sum_incrementally(sim, len(members)):
+        if not should_sum_incrementally(sim, len(members)):
             return super().train(sim, state, plan)
         request = encode_sum_request(state, plan)
         replies, reached = self.request_training(sim, state, plan, decode_summed_payload, request)
@@ -411,6 +401,10 @@ def accept_and_stack_uploads(
     return _mark_round_accepted(remote, plan, members), answers
 
 
+def _has_client_states(sim: Simulation) -> bool:
+    return any(True for _ in leaves(sim.init_client_state()))
+
+
 def _mark_round_accepted(
     remote: RemoteClients, plan: RoundPlan, client_ids: IntArray
 ) -> RemoteClients:
@@ -418,19 +412,6 @@ def _mark_round_accepted(
     counted = remote.counted.copy()
     counted[client_ids] = plan.round_index
     return remote._replace(counted=counted)
-
-
-def _should_sum_incrementally(sim: Simulation, num_uploads: int) -> bool:
-    """Return whether to add up a round's client uploads one at a time, to save server memory.
-
-    This is done if `num_uploads` model updates are too large to stack in one tensor, and the run
-    can work with their sums alone.
-    """
-    return (
-        is_too_large_to_stack(num_uploads, len(sim.start))
-        and has_synchronous_rounds(sim)
-        and not sim.once(list_individual_update_readers)
-    )
 
 
 def _create_offloading_decoder(

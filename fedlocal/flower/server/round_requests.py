@@ -5,7 +5,7 @@ from functools import cache
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
-from flwr.app import RecordDict
+from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
 from fedlocal.flower.protocol.handshake import (
@@ -13,6 +13,7 @@ from fedlocal.flower.protocol.handshake import (
     add_expected_dp_settings,
     encode_data_size_and_version,
 )
+from fedlocal.flower.protocol.held_states import SAVE
 from fedlocal.flower.protocol.records import (
     BROADCAST,
     NO_ROUND,
@@ -23,6 +24,7 @@ from fedlocal.flower.protocol.records import (
     decode_reply,
     encode_train_request,
     list_partition_clients,
+    map_clients_to_partitions,
 )
 from fedlocal.flower.protocol.refusals import (
     HOOK_FAILED,
@@ -150,6 +152,32 @@ def serialize_requests(
             add_expected_dp_settings(content, sim.account.sites[partition][1])
         add_eager_fallback_flag(content, sim.tracing)
         contents[partition] = add_expected_data_version(content, sites[partition])
+    return contents
+
+
+def build_save_requests(
+    remote: RemoteClients, clients: IntArray, round_index: int
+) -> dict[int, Request]:
+    """Return the requests to save these clients' states after so many rounds, by partition id."""
+    partitions = map_clients_to_partitions(len(remote.counted), len(remote.machines))[clients]
+    requests = {}
+    for partition in np.unique(partitions).tolist():
+        members = clients[partitions == partition]
+        zeros = np.zeros_like(members)
+        plan = RoundPlan(round_index, 0, members, members, zeros, zeros.astype(bool))
+        requests[partition] = Request(plan, whole=True)
+    return requests
+
+
+def serialize_save_requests(
+    remote: RemoteClients, run_spec: RunSpec, pending: dict[int, Request]
+) -> dict[int, RecordDict]:
+    """Serialize the requests of `build_save_requests`, which carry no model."""
+    contents = {}
+    for partition, (plan, *_) in pending.items():
+        delivery = Delivery(plan, remote.counted[plan.members], plan.members[:0], True, ())
+        contents[partition] = encode_train_request(TrainRequest(remote.run, run_spec, delivery))
+        contents[partition][SAVE] = ConfigRecord()
     return contents
 
 

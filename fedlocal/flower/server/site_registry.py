@@ -21,6 +21,7 @@ from fedlocal.flower.protocol.handshake import (
     encode_handshake,
     read_code_digest,
 )
+from fedlocal.flower.protocol.held_states import CheckpointedStates
 from fedlocal.flower.protocol.records import RunSpec
 from fedlocal.flower.protocol.refusals import is_unreadable_data_refusal
 from fedlocal.flower.protocol.run_comparison import PARTS
@@ -89,6 +90,8 @@ class SiteRegistry:
         step_record: Counts the DP-SGD steps requested of the sites; None unless they add DP noise.
         noisy_rounds: The last round that each node may have computed in this attempt, by partition
             id; None unless the nodes add secret noise and have no `step_record`.
+        checkpointed: The client states of the server's checkpoint, if the nodes hold newer ones in
+            memory; None if they write every round's.
         faults: Decides whether the fault of a site stops the run.
         exchanged: The payload bytes of all messages to and from the nodes.
         activity: The sites' updates and open requests.
@@ -109,6 +112,7 @@ class SiteRegistry:
     lost: set[int] = field(default_factory=set, init=False)
     step_record: StepRecord | None = field(default=None, init=False)
     noisy_rounds: dict[int, int] | None = field(default=None, init=False)
+    checkpointed: CheckpointedStates | None = field(default=None, init=False)
     faults: SiteFaultPolicy = field(default_factory=SiteFaultPolicy, init=False)
     exchanged: PayloadCount = field(default_factory=PayloadCount, init=False)
     activity: SiteActivity = field(default_factory=SiteActivity, init=False)

@@ -1,5 +1,6 @@
 """Sweeps on Flower's real engine. Each start of it takes half a minute."""
 
+import random
 import signal
 import time
 
@@ -8,7 +9,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from fedlocal.runs.checkpoints.private_resume import count_rounds_in_metrics
 from fedlocal.utils.files.reading import read_json
+from tests.support.flower.one_worker import assert_same_results
 from tests.support.flower.stateful_code import (
     SINGLE_USE,
     read_facts,
@@ -164,3 +167,34 @@ def test_nodes_on_a_gpu_send_sums(start, here, tmp_path):
     torch.testing.assert_close(summed, single)
     # Two nodes add the updates in another order than the server.
     assert len({*read_hashes(here / "there")}) == 2
+
+
+@pytest.mark.slow
+def test_a_killed_worker_and_an_interrupt_change_no_bit_on_a_gpu(start, here, tmp_path):
+    (tmp_path / "driver").mkdir()
+    environment = build_driver(tmp_path / "driver")
+    large = "model.hidden=[15000]", "strategy=vrl_sgd", "lr=0.01", "K=4", "H=2", "rounds=24"
+    job = *large, "runtime=flower", "checkpoint.every=5"
+    rng = random.Random(0)
+    process = start(*job, "hydra.run.dir=run", **environment)
+
+    def await_round(number):
+        while count_rounds_in_metrics(here / "run") < number:
+            assert process.poll() is None, process.communicate()
+            time.sleep(0.01)
+        time.sleep(rng.uniform(0, 0.1))
+
+    await_round(rng.randint(6, 9))
+    family = psutil.Process(process.pid).children(recursive=True)
+    (worker,) = (one for one in family if one.name().startswith("ray::ClientApp"))
+    worker.kill()
+    await_round(rng.randint(16, 18))
+    process.send_signal(signal.SIGINT)
+    out, err = process.communicate(timeout=300)
+    assert process.returncode == 130 and out.count(START) == 2, out + err
+    assert "nodes: 1 on cuda" in out and "resuming after round" in out
+    stopped = count_rounds_in_metrics(here / "run")
+    assert f"interrupted after round {stopped} of 24" in err
+    assert f"resuming after round {stopped}\n" in finish(start("resume=run", **environment))
+    finish(start(*job, "hydra.run.dir=calm", **environment))
+    assert_same_results(here / "run", here / "calm")
