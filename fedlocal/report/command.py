@@ -2,14 +2,17 @@
 
 import argparse
 import re
+import shutil
 import sys
 from datetime import datetime
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
-from fedlocal.report.runs import FinishedRun
+from fedlocal.report.runs import FinishedRun, is_unfinished
 from fedlocal.utils.checks import parse_bandwidth, parse_seconds
+from fedlocal.utils.files.run_layout import ORIGIN, SWEEP
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.outputs import ignore_stdio_errors, show_lines
 from fedlocal.utils.spelling import ALIAS_PATTERN, match_spelling
@@ -25,6 +28,8 @@ CLOCK_OPTIONS = {
     "region_bandwidth": ("region_bandwidth_bytes", "of a region's link to the global server"),
 }
 FIGURE_WIDTHS = {"column": 3.3, "page": 7.0}
+# Most characters that options add to the name of a folder.
+_MAX_ENDING = 80
 _NAME = re.compile(r"[\w.]+")
 
 
@@ -37,6 +42,7 @@ def main(arguments: list[str] | None = None) -> None:
     options = _build_parser().parse_args(arguments)
     # These take a second to import, which --help need not wait for.
     from fedlocal.report.analysis.metrics import ALL_AXES, is_evaluation_metric
+    from fedlocal.report.analysis.points import describe_reading, parse_point
     from fedlocal.report.analysis.results import (
         explain_unknown_direction,
         get_metric_direction,
@@ -44,10 +50,13 @@ def main(arguments: list[str] | None = None) -> None:
     )
     from fedlocal.report.figures.layout import build_palette
     from fedlocal.report.figures.plots import draw_paper_figure
-    from fedlocal.report.folder import record_requested_file
+    from fedlocal.report.folder import FILES, record_requested_file
     from fedlocal.report.report import ReportOptions, build_report
     from fedlocal.report.runs import read_all_runs
-    from fedlocal.report.selection.baselines import filter_runs
+    from fedlocal.report.selection.baselines import filter_runs, parse_filters
+    from fedlocal.report.selection.gaps import filter_gaps
+    from fedlocal.report.selection.lengths import read_study_at
+    from fedlocal.report.selection.study import compare_with_plans, open_sweeps
     from fedlocal.report.show import show_published_comparisons, show_table
     from fedlocal.report.tabular.results import build_paper_tables
     from fedlocal.report.tabular.table import write_table
@@ -67,12 +76,27 @@ def main(arguments: list[str] | None = None) -> None:
             from fedlocal.report.webpage.page import check_plotly_installed
 
             check_plotly_installed()
+        point = None if options.at is None else parse_point(options.at)
+        if point and point.axis == "seconds" and clock:
+            raise ValueError(
+                "--at seconds reads the runs' own clock; leave out the options of another clock, or"
+                " give steps, rounds or bytes"
+            )
+        if options.last is not None and options.last < 1:
+            raise ValueError(f"--last must be at least 1 evaluation, got {options.last}")
         runs, notes = read_all_runs(options.folders)
+        if point and any(map(is_unfinished, runs)):
+            # It says that such runs are shown.
+            del notes[0]
         _respell_config_names(options, runs)
         palette = build_palette(runs)
-        runs = filter_runs(runs, options.only)
+        sweeps = open_sweeps(options.folders, runs)
+        study = read_study_at(sweeps, runs, point) if point else compare_with_plans(sweeps, runs)
+        if not study.runs:
+            raise ValueError("no run has the length that its sweep asks for; resume the sweep")
+        runs = filter_runs(study.runs, options.only)
         runs = set_metric_directions(runs, options.maximize, options.minimize)
-        out_dir = _choose_output_folder(options.out, options.folders, runs, bool(clock))
+        out_dir = _choose_output_folder(options, runs, bool(clock))
         if options.by and not options.best:
             raise ValueError(
                 "--by names the metric for --best; give both, as --best lr --by " + options.by
@@ -94,6 +118,10 @@ def main(arguments: list[str] | None = None) -> None:
             options.compare,
             requested + [options.x] * (options.x not in ALL_AXES),
             palette,
+            point,
+            options.last,
+            filter_gaps(study.gaps, parse_filters(options.only)),
+            study.choices,
         )
         report = build_report(runs, report_options, options.percent)
         # They may explain why a comparison is refused.
@@ -107,21 +135,36 @@ def main(arguments: list[str] | None = None) -> None:
             options.out / file if options.out and file and file.name == str(file) else file
             for file in (options.table, options.figure)
         )
-        write_report(report, out_dir, options.html, paper)
-        if table:
-            write_table(paper.results, table)
-            record_requested_file(out_dir, table)
+        for file in filter(None, (table, figure)):
+            if file.name in FILES:
+                _check_keeps_full_report(options, file.parent)
+        # Nothing is replaced until all files are ready.
+        with TemporaryDirectory() as temporary:
+            drafts = {file: Path(temporary, file.name) for file in (table, figure) if file}
+            for file in drafts:
+                if not (file.parent.is_dir() or file.parent.resolve() == out_dir.resolve()):
+                    raise ValueError(f"{file} cannot be written: there is no folder {file.parent}")
+            captions = list[str]()
+            if table:
+                write_table(paper.results, drafts[table])
+            if figure:
+                text = options.width
+                width = FIGURE_WIDTHS.get(text) or (float(text) if is_number(text) else 0.0)
+                if not 2 <= width <= 50:
+                    raise ValueError(f"--width must be column, page, or 2 to 50 inches, got {text}")
+                design = report.figure_options._replace(panels=options.panel, width=width)
+                axes = options.y, options.x
+                captions = draw_paper_figure(report.displayed_groups, drafts[figure], *axes, design)
+                # A curve shows each evaluation by itself.
+                last = None if options.x in ALL_AXES else options.last
+                readings = describe_reading(point, last)
+                captions += [f"for the caption of {figure.name}: {one}" for one in readings]
+            write_report(report, out_dir, options.html, paper)
+            for file, draft in drafts.items():
+                shutil.copyfile(draft, file)
+                record_requested_file(out_dir, file)
         _print_notes([f"warning of {line}" for line in report.warnings])
-        _print_notes(list_outdated_comparison_notes(report, out_dir))
-        if figure:
-            text = options.width
-            width = FIGURE_WIDTHS.get(text) or (float(text) if is_number(text) else 0.0)
-            if not 2 <= width <= 50:
-                raise ValueError(f"--width must be column, page, or 2 to 50 inches, got {text}")
-            design = report.figure_options._replace(panels=options.panel, width=width)
-            notes = draw_paper_figure(report.displayed_groups, figure, options.y, options.x, design)
-            _print_notes(notes)
-            record_requested_file(out_dir, figure)
+        _print_notes([*list_outdated_comparison_notes(report, out_dir), *captions])
     except (ValueError, OSError) as error:
         _print_notes([str(error)])
         sys.exit(2)
@@ -173,12 +216,21 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--out", type=Path,
         help="output folder (default: DIR; a new folder in reports/ if several folders"
-        " are given; DIR-replayed if a clock option is given)",
+        " are given; a folder beside DIR with --only, --at, --last or a clock option)",
     )  # fmt: skip
     parser.add_argument(
         "--only", action="append", default=[], metavar="KEY=VALUE",
         help="include only the runs with this setting, for example dataset=digits; may"
             " be given several times",
+    )  # fmt: skip
+    parser.add_argument(
+        "--at", metavar="COST=VALUE",
+        help="read each run at the first round that reaches these steps, rounds, bytes or seconds,"
+        " for example steps=60",
+    )  # fmt: skip
+    parser.add_argument(
+        "--last", type=int, metavar="N",
+        help="report the mean of each run's last N evaluations in place of its final values",
     )  # fmt: skip
     parser.add_argument(
         "--html", action="store_true", help="also write report.html, a single interactive file"
@@ -293,26 +345,47 @@ def _build_parser() -> argparse.ArgumentParser:
 
 
 def _choose_output_folder(
-    out: Path | None, folders: list[Path], runs: list[FinishedRun], is_retimed: bool
+    options: argparse.Namespace, runs: list[FinishedRun], is_retimed: bool
 ) -> Path:
-    """Return `--out`, else the input folder, or its sibling for recomputed times.
+    """Return `--out`, else the input folder, or its sibling for another view of its runs.
 
     Raises:
-        ValueError: Recomputed times would be written into a run's own folder.
+        ValueError: Such a view would replace the report of a folder.
     """
-    source = folders[0].resolve()
+    out, folders = options.out, options.folders
     if out is None and len(folders) > 1:
         # A comparison of several folders belongs in none of them.
         return Path(f"reports/{datetime.now():%Y-%m-%d/%H-%M-%S-%f}")
-    if not is_retimed:
+    ending = "-".join([*_list_view_options(options), *["replayed"] * is_retimed])
+    if not ending:
         return out or folders[0]
-    out_dir = out or source.with_name(f"{source.name}-replayed")
-    if out_dir.resolve() in {run.folder for run in runs}:
+    source = folders[0].resolve()
+    ending = re.sub(r"[^\w.=]+", "-", ending).strip("-")[:_MAX_ENDING].rstrip(".")
+    out_dir = out or source.with_name(f"{source.name}-{ending}")
+    if is_retimed and out_dir.resolve() in {run.folder for run in runs}:
         raise ValueError(
             f"--out {out_dir} is a run's folder, which keeps the simulated times of its own clock;"
             " choose another folder"
         )
+    _check_keeps_full_report(options, out_dir)
     return out_dir
+
+
+def _list_view_options(options: argparse.Namespace) -> list[str]:
+    """Return the options that leave out runs, or read other values than their final ones."""
+    given = [("at", options.at), ("last", options.last), *(("only", x) for x in options.only)]
+    return [f"--{name} {value}" for name, value in given if value is not None]
+
+
+def _check_keeps_full_report(options: argparse.Namespace, folder: Path) -> None:
+    """Raise ValueError if such options would replace the report of a run or a sweep."""
+    is_input = folder.resolve() in {one.resolve() for one in options.folders}
+    has_runs = is_input or any((folder / name).exists() for name in (SWEEP, ORIGIN))
+    if has_runs and (given := _list_view_options(options)):
+        raise ValueError(
+            f"{folder} keeps the full report of its runs, which {given[0]} would replace; write"
+            " into another folder"
+        )
 
 
 if __name__ == "__main__":

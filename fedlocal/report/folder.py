@@ -47,13 +47,25 @@ def replace_report_files(folder: Path, content: str = "") -> Iterator[Path]:
         _write_record(folder, [*(folder / name for name in own), *written.values()])
         for name in own & DEFAULT_FILES - written.keys():
             delete_file(folder / name)
-        for name, path in written.items():
-            replace_file(path, folder / name)
+        try:
+            for name, path in written.items():
+                replace_file(path, folder / name)
+        except OSError:
+            # The new files would stand beside the earlier ones that remain.
+            for name in (name for name, path in written.items() if not path.exists()):
+                delete_file(folder / name)
+            raise
     if content:
         kept = own - DEFAULT_FILES | written.keys()
         _write_record(folder, [folder / name for name in kept], content)
     # The folder of a run has checksums, also of the curves that the run drew.
     update_checksums(folder, written)
+
+
+def delete_report(folder: Path) -> None:
+    """Delete the files that the next report would replace."""
+    for name in find_report_files(folder) & DEFAULT_FILES:
+        delete_file(folder / name)
 
 
 def has_report(folder: Path, content: str) -> bool:

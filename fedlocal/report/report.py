@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from fedlocal.report.analysis import metrics, tuning
 from fedlocal.report.analysis.clocks import describe_time_source, retime_runs
+from fedlocal.report.analysis.points import Point, average_last_evaluations, describe_reading
 from fedlocal.report.analysis.predictions import split_groups_by_test_client
 from fedlocal.report.analysis.results import (
     TARGET_COSTS,
@@ -23,6 +24,7 @@ from fedlocal.report.figures.layout import FigureOptions, Palette, build_palette
 from fedlocal.report.names import DisplayNames, name_own_methods, parse_labels
 from fedlocal.report.notes import protocols
 from fedlocal.report.notes import runs as run_notes
+from fedlocal.report.planned import Plans, has_several_lengths, load_plans
 from fedlocal.report.runs import FinishedRun, add_to_summary
 from fedlocal.report.selection import baselines, versions
 from fedlocal.report.selection.columns import (
@@ -31,6 +33,7 @@ from fedlocal.report.selection.columns import (
     mark_per_strategy_keys,
     split_comparison_keys,
 )
+from fedlocal.report.selection.gaps import Gap, note_gaps, place_gaps
 from fedlocal.report.selection.groups import (
     Group,
     add_selected_conditions,
@@ -62,6 +65,10 @@ class ReportOptions(NamedTuple):
         compared: Keys that identify the compared methods, such as `strategy`.
         requested: Further keys that options name, which get a column if they vary.
         palette: The colors of the methods; None assigns them to those of the report's runs.
+        point: The point at which the runs have been read; None for their ends.
+        last: The number of last evaluations whose mean replaces the final values.
+        gaps: The jobs and cells without a result.
+        choices: What decided the tuned values of each run, by its folder; None for the plans' own.
     """
 
     heat: str | None = None
@@ -74,6 +81,10 @@ class ReportOptions(NamedTuple):
     compared: Sequence[str] = ()
     requested: Sequence[str] = ()
     palette: Palette | None = None
+    point: Point | None = None
+    last: int | None = None
+    gaps: Sequence[Gap] = ()
+    choices: Mapping[Path, Choice] | None = None
 
 
 @dataclass(frozen=True)
@@ -84,6 +95,7 @@ class Report:
         options: The user's options.
         runs: All runs, with recomputed simulated times if the user gave clock options.
         groups: Runs by configuration.
+        empty_rows: The configurations that have no run to show.
         tuned_keys: The keys whose values `tune=` or `--best` has chosen for each group.
         has_tuning_runs: Whether other runs than those of the groups have decided these values.
         target: The target for the costs; None without a test accuracy.
@@ -97,6 +109,7 @@ class Report:
     options: ReportOptions
     runs: list[FinishedRun]
     groups: list[Group]
+    empty_rows: list[Group]
     tuned_keys: list[str]
     has_tuning_runs: bool
     target: Target | None
@@ -167,6 +180,8 @@ class Report:
         groups = self.displayed_groups
         keys = self.split_keys(groups)
         return [
+            *describe_reading(self.options.point, self.options.last),
+            *note_gaps(self.options.gaps, [*self.groups, *self.empty_rows]),
             *run_notes.note_grown_losses(self.runs),
             *run_notes.note_lost_clients(self.runs),
             *run_notes.note_superseded_rules(self.groups),
@@ -192,13 +207,15 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         ValueError: An option does not fit the runs; the message lists the valid values.
     """
     palette = options.palette or build_palette(runs)
-    runs, notes = _prepare_runs(runs, options)
+    plans = load_plans(run.folder for run in runs)
+    runs, notes = _prepare_runs(runs, options, plans)
     runs, compared, length_notes = versions.mark_original_lengths(runs, options.compared)
-    tuned_keys, choices = tuning.read_stored_choices(runs)
+    choices = tuning.read_stored_choices(plans) if options.choices is None else options.choices
+    tuned_keys = tuning.list_tuned_keys(runs, plans, choices)
     runs, rule_keys = versions.mark_superseded_rules(runs, options.best)
-    uncapped, limit_notes = versions.drop_unused_round_limits(
-        baselines.list_baselines_under_their_jobs(runs)
-    )
+    uncapped, limit_notes = baselines.list_baselines_under_their_jobs(runs), []
+    if not any(map(has_several_lengths, plans.values())):
+        uncapped, limit_notes = versions.drop_unused_round_limits(uncapped)
     notes += length_notes + limit_notes
     requested = [*options.requested, *compared, *rule_keys]
     groups = group_runs(uncapped, requested, [*tuned_keys, *options.best])
@@ -207,6 +224,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     if options.best and not all(group.is_finished for group in groups):
         notes.append("--best leaves out the unfinished runs")
     groups, tuned_keys, has_tuning_runs = _apply_tuning(groups, tuned_keys, choices, options)
+    groups, empty_rows = place_gaps(groups, options.gaps)
     groups, missing_notes = mark_missing_runs(groups)
     notes += missing_notes + tuning.list_tuning_notes(groups, tuned_keys, has_tuning_runs)
     rows = list_settings(baselines.repeat_groups_over_ignored_keys(groups))
@@ -229,6 +247,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         options,
         runs,
         groups,
+        empty_rows,
         tuned_keys,
         has_tuning_runs,
         target,
@@ -241,9 +260,11 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
 
 
 def _prepare_runs(
-    runs: list[FinishedRun], options: ReportOptions
+    runs: list[FinishedRun], options: ReportOptions, plans: Plans
 ) -> tuple[list[FinishedRun], list[str]]:
     """Give the runs their reported scores and times, and mark their versions; also return notes."""
+    if options.last is not None:
+        runs = [average_last_evaluations(run, options.last) for run in runs]
     selected = (metrics.read_selected_scores(run.summary, run.history) for run in runs)
     runs = [*map(add_to_summary, runs, selected, strict=True)]
     runs = [*map(baselines.hide_derived_keys, runs)]
@@ -251,9 +272,9 @@ def _prepare_runs(
     if options.clock:
         runs, clock_notes = retime_runs(runs, options.clock)
     runs, metric_notes = metrics.drop_incomparable_metrics(mark_per_strategy_keys(runs))
-    runs, data_notes = versions.mark_data_versions(
-        versions.mark_code_versions(runs, versions.load_records(runs))
-    )
+    records = versions.load_records(runs)
+    runs = versions.mark_stale_runs(versions.mark_code_versions(runs, records), records, plans)
+    runs, data_notes = versions.mark_data_versions(runs)
     return runs, clock_notes + metric_notes + data_notes
 
 
@@ -266,7 +287,7 @@ def _apply_tuning(
         if options.by or not {*keys} >= {*options.best}:
             raise ValueError(
                 f"tune= has already chosen {' and '.join(keys)} on other seeds; leave out --best,"
-                " or list all keys in tune=[...] of a new sweep"
+                " or tune further keys with resume=DIR tune=KEY"
             )
         return merged, keys, True
     if options.best:

@@ -1,6 +1,7 @@
 """Report at the end of a sweep, in its folder and on the terminal."""
 
 import sys
+import traceback
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,6 @@ from omegaconf import DictConfig
 
 from fedlocal.migrations import FORMAT
 from fedlocal.settings.search import tolerate_failed_last_grid_trial
-from fedlocal.utils.files.reading import FileRefused
 from fedlocal.utils.files.run_layout import FAILED, SUMMARY
 from fedlocal.utils.files.writing import delete_file
 from fedlocal.utils.text import escape_control_characters
@@ -30,35 +30,54 @@ class SweepReport(Callback):
         tolerate_failed_last_grid_trial(config.hydra.sweeper)
 
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
-        """Write the tables and figures of the jobs."""
-        # Every command imports this file, and few end a sweep.
-        from fedlocal.report.report import ReportOptions, build_report
-        from fedlocal.report.runs import find_folders_containing, read_runs
-        from fedlocal.report.write import (
-            list_outdated_comparison_notes,
-            show_report,
-            show_winner_command,
-            update_report,
-        )
-
+        """Write the tables and figures of the jobs, or exit with an error."""
         folder = Path(config.hydra.sweep.dir)
-        if find_folders_containing([folder], SUMMARY):
-            report = build_report(read_runs([folder]), ReportOptions())
-            for note in [*report.notes, *list_outdated_comparison_notes(report, folder)]:
-                print(escape_control_characters(f"fedlocal: {note}"), file=sys.stderr)
-            # First the table: the figures take a few seconds.
-            show_report(report, folder)
+        # Hydra would turn an exception into a warning, and the command would succeed.
+        try:
+            _write_sweep_report(folder, "submitit_folder" in config.hydra.launcher)
+        except (ValueError, OSError) as error:
+            _print_notes([f"the report of {folder} is not written: {error}"])
+            sys.exit(2)
+        except Exception as error:
+            traceback.print_exception(error)
+            _print_notes([f"the report of {folder} is not written: {error!r}"])
+            sys.exit(1)
+
+
+def _write_sweep_report(folder: Path, has_remote_jobs: bool) -> None:
+    # Every command imports this file, and few end a sweep.
+    from fedlocal.report.folder import delete_report
+    from fedlocal.report.report import ReportOptions, build_report
+    from fedlocal.report.runs import find_folders_containing, read_runs
+    from fedlocal.report.selection.study import compare_with_plans, open_sweeps
+    from fedlocal.report.write import (
+        list_outdated_comparison_notes,
+        show_report,
+        show_winner_command,
+        update_report,
+    )
+
+    runs = read_runs([folder]) if find_folders_containing([folder], SUMMARY) else []
+    study = compare_with_plans(open_sweeps([folder], runs), runs)
+    if not study.runs:
+        # It would show runs that have left the sweep.
+        delete_report(folder)
+        if has_remote_jobs:
+            # They have printed their errors into their own files.
             _show_failed_jobs(folder / FAILED)
-            show_winner_command(report)
-            try:
-                update_report(report, folder)
-            except FileRefused as error:
-                # Hydra would turn the exception into a warning.
-                print(escape_control_characters(f"fedlocal: {error}"), file=sys.stderr)
-                sys.exit(2)
-        elif "submitit_folder" in config.hydra.launcher:
-            # Its jobs have printed their errors into their own files.
-            _show_failed_jobs(folder / FAILED)
+        return
+    report = build_report(study.runs, ReportOptions(gaps=study.gaps))
+    _print_notes([*report.notes, *list_outdated_comparison_notes(report, folder)])
+    # First the table: the figures take a few seconds.
+    show_report(report, folder)
+    _show_failed_jobs(folder / FAILED)
+    show_winner_command(report)
+    update_report(report, folder)
+
+
+def _print_notes(lines: list[str]) -> None:
+    for line in lines:
+        print(escape_control_characters(f"fedlocal: {line}"), file=sys.stderr)
 
 
 def _show_failed_jobs(file: Path) -> None:

@@ -28,7 +28,7 @@ from fedlocal.report.notes.protocols import note_implied_keys
 from fedlocal.report.ranking import build_answer, build_target_plot, rank_configurations
 from fedlocal.report.report import Report
 from fedlocal.report.runs import FinishedRun, read_hydra_yaml
-from fedlocal.report.selection.groups import Caveat, has_grown_loss
+from fedlocal.report.selection.groups import Caveat, get_found_caveats, has_grown_loss
 from fedlocal.report.settings import count_combinations, flatten_config_to_strings, list_varied_keys
 from fedlocal.report.show import (
     RUN_COLUMNS,
@@ -94,7 +94,8 @@ def write_report(
 def update_report(report: Report, output_folder: Path) -> None:
     """Write a report with the default options, unless the folder holds it already."""
     choices = [group.choices for group in report.groups]
-    shown = tabulate_runs(report.runs), report.run_table_notes, report.warnings, choices
+    rows = tabulate_runs(report.runs, report.run_keys), _tabulate_all_rows(report)
+    shown = rows, report.target, report.run_table_notes, report.warnings, choices
     times = [read_modification_time(run.folder / SUMMARY) for run in report.runs]
     version = get_version_with_source_hash()
     content = digest_json({"shown": repr(shown), "times": times, "by": version})
@@ -117,12 +118,16 @@ def list_outdated_comparison_notes(report: Report, output_folder: Path) -> list[
     ]
 
 
+def _tabulate_all_rows(report: Report) -> list[Row]:
+    return tabulate_groups([*report.groups, *report.empty_rows])
+
+
 def _write_tables(report: Report, folder: Path) -> None:
     table = build_run_table(report).add_notes(report.run_table_notes)
     rows = tabulate_runs(report.runs, report.run_keys)
     _write_formats(folder / "summary", rows, table, table.drop_constant_columns())
     table = build_group_table(report).add_notes(report.comparability_notes)
-    rows = tabulate_groups(report.groups)
+    rows = _tabulate_all_rows(report)
     _write_formats(folder / "groups", rows, table, table.drop_constant_columns())
     if report.target is not None:
         table = build_cost_table(report, [Measure(cost, report.target) for cost in TARGET_COSTS])
@@ -192,8 +197,10 @@ def show_report(report: Report, folder: Path) -> None:
     texts = [{key: str(row[key]) for key in keys} for row in rows]
     shows_means = len(report.groups) < len(runs) and any(group.size > 1 for group in report.groups)
     continues = any(run.get_setting("goal.stop") == "false" for run in runs)
-    shows_final_values = continues or not report.has_stated_target
-    shows_runs = shows_final_values and not shows_means and not report.tuned_keys
+    shows_final_values = continues or not report.has_stated_target or bool(report.empty_rows)
+    # Only the table of the configurations has the marks of such caveats.
+    has_marks = bool(report.options.gaps) or any(map(get_found_caveats, runs))
+    shows_runs = shows_final_values and not (shows_means or report.tuned_keys or has_marks)
     constant = [key for key in keys if count_combinations(texts, [key]) == 1]
     shared = {key: rows[0][key] for key in constant if texts[0][key]}
     show_lines(filter(None, [_describe_shared_settings(shared, len(runs))]))
@@ -255,9 +262,11 @@ def show_winner_command(report: Report) -> None:
         return
     first, *others = (_list_overrides(run, report.options.clock or {}) for run in runs)
     goal = [f"goal.target={float(target.value)}"]
-    if runs[0].get_setting("goal.metric") != target.metric:
+    # The runs' commands lack a target that was added to their sweep later.
+    stored = flatten_config_to_strings(runs[0].summary["config"])
+    if stored.get("goal.metric") != target.metric:
         goal = [f"goal.metric={target.metric}", "goal.mode=auto", *goal]
-    elif isclose(float(runs[0].get_setting("goal.target") or "nan"), target.value):
+    elif isclose(float(stored.get("goal.target") or "nan"), target.value):
         goal = []
     # A fold, or a value that follows the seed, differs between the runs.
     shared = [one for one in first if all(one in overrides for overrides in others)]

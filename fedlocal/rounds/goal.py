@@ -239,6 +239,11 @@ class CostBudget(NamedTuple):
         """Return the budget as in messages."""
         return f"{self.column}={self.limit:.12g}"
 
+    def read_cost(self, row: Mapping[str, Any]) -> float | None:
+        """Return the cost up to a row. A report may limit "bytes", the sum of both directions."""
+        is_sum = self.column == "bytes"
+        return row["uplink_bytes"] + row["downlink_bytes"] if is_sum else row[self.column]
+
     def is_spent(self, cost: float) -> bool:
         """Return whether a value of the column has reached the limit."""
         slack = _SECONDS_TOLERANCE * self.limit if self.column == "sim_seconds" else 0

@@ -12,7 +12,7 @@ from omegaconf import DictConfig
 
 from fedlocal import HOMES
 from fedlocal.migrations import read_stored
-from fedlocal.report.runs import FinishedRun, add_to_summary, is_unfinished
+from fedlocal.report.runs import CUT, FinishedRun, add_to_summary, is_unfinished
 from fedlocal.report.settings import flatten_config_to_strings, get_root_key
 from fedlocal.rounds import clock as clocks
 from fedlocal.rounds.clock import Clock, RegionClock, read_clock
@@ -262,13 +262,14 @@ def _retime_run(run: FinishedRun, changes: Mapping[str, Any]) -> FinishedRun:
     """Return a run with the seconds and the settings of the changed clock."""
     config = run.summary["config"] | {"clock": _merge_clock_config(run, changes)}
     entries: dict[str, Any] = {"config": config}
+    others = {key: text for key, text in run.settings.items() if get_root_key(key) != "clock"}
     stated = run.stated
     if "path" in changes:
         entries["choices"] = run.summary.get("choices", {}) | {"clock": "fitted"}
         stated = {key: text for key, text in stated.items() if get_root_key(key) != "clock"}
     run = _replace_seconds(run, _replay_ledger(run, changes).tolist())
     return add_to_summary(run, entries)._replace(
-        settings=flatten_config_to_strings(config),
+        settings=flatten_config_to_strings(config) | others,
         stated={**stated, **flatten_config_to_strings({"clock": changes})},
     )
 
@@ -284,7 +285,8 @@ def _replay_ledger(run: FinishedRun, changes: Mapping[str, Any]) -> FloatArray:
     # It imports torch, which a report without a replay does not need.
     from fedlocal.runs.results.timing import replay
 
-    return replay(read_ledger(run), _build_clock(run, changes), run.summary["seed"])
+    seconds = replay(read_ledger(run), _build_clock(run, changes), run.summary["seed"])
+    return seconds[: len(run.history)] if CUT in run.summary else seconds
 
 
 def _merge_clock_config(run: FinishedRun, changes: Mapping[str, Any]) -> dict[str, Any]:

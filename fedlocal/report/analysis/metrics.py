@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedlocal.report.runs import (
+    AVERAGED,
     FinishedRun,
     add_to_summary,
     is_unfinished,
@@ -171,8 +172,10 @@ def get_last_value(run: FinishedRun, metric: str) -> float:
     """Return a run's last logged value of a metric, else that of its summary, else nan.
 
     The scores of a run that selects a round end with that round. The `best_*` metrics exist only in
-    the summary.
+    the summary, as do the means of `--last`.
     """
+    if metric in run.summary.get(AVERAGED, ()):
+        return nan if (mean := run.summary.get(metric)) is None else mean
     end = run.summary.get("best_round") if _is_score(metric) and not run.diverged else None
     rows = [run.summary, *run.history[:end]][::-1]
     return next((row[metric] for row in rows if row.get(metric) is not None), nan)

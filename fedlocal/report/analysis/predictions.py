@@ -23,7 +23,7 @@ from fedlocal.report.analysis.metrics import (
     are_tested_on_held_out_clients,
     is_evaluation_metric,
 )
-from fedlocal.report.runs import FinishedRun, is_unfinished
+from fedlocal.report.runs import FinishedRun, is_read_at_end, is_unfinished
 from fedlocal.report.selection.groups import Group, list_runs
 from fedlocal.report.settings import NAME, STRATEGY
 from fedlocal.runs.results.predictions_file import (
@@ -150,10 +150,10 @@ def _compute_fraction_below(sorted_reference: FloatArray, values: FloatArray) ->
 
 
 def read_run_predictions(run: FinishedRun) -> Predictions | None:
-    """Load a run's test predictions; None if it has none, diverged, or is unfinished."""
+    """Load a run's test predictions; None unless they are those of its reported result."""
     path = run.folder / PREDICTIONS
     # An unfinished run may still hold the predictions of the shorter run that it extends.
-    if not path.exists() or run.diverged or is_unfinished(run):
+    if not path.exists() or run.diverged or is_unfinished(run) or not is_read_at_end(run):
         return None
     return _load_cached_predictions(path, path.stat().st_mtime_ns)
 
@@ -165,9 +165,11 @@ def _load_cached_predictions(path: Path, mtime_ns: int) -> Predictions:
 
 
 def list_runs_without_predictions(group: Group) -> list[FinishedRun]:
-    """Return a group's runs that finished without diverging, but stored no predictions."""
+    """Return a group's runs that finished without diverging, but have no predictions to show."""
     complete = (run for run in group.runs if not (run.diverged or is_unfinished(run)))
-    return [run for run in complete if not (run.folder / PREDICTIONS).exists()]
+    return [
+        run for run in complete if not (is_read_at_end(run) and (run.folder / PREDICTIONS).exists())
+    ]
 
 
 def list_prediction_metrics(groups: Sequence[Group]) -> tuple[str, ...]:

@@ -307,5 +307,5 @@ def _compute_spent_fraction(run: FinishedRun) -> float | None:
     if (budget := read_cost_budget(run)) is None or run.diverged:
         return None
     # A report under another clock has removed the seconds.
-    cost = run.history[-1][budget.column]
+    cost = budget.read_cost(run.history[-1])
     return None if cost is None else cost / budget.limit

@@ -20,8 +20,9 @@ from fedlocal.report.analysis.results import (
     has_ended_far_from_budget,
     has_stopped_at_target,
 )
-from fedlocal.report.choices import Choice, Criterion, Trial, load_tuning_record
+from fedlocal.report.choices import Choice, Criterion, Trial
 from fedlocal.report.plan import Cell, Plan
+from fedlocal.report.planned import Plans
 from fedlocal.report.runs import FinishedRun, list_logged_values, read_run
 from fedlocal.report.selection.groups import Caveat, Group, list_runs, list_settings
 from fedlocal.report.settings import (
@@ -148,27 +149,46 @@ def select_best_hyperparameters(
     return _merge_chosen_groups(chosen, keys)
 
 
-def read_stored_choices(runs: Sequence[FinishedRun]) -> tuple[list[str], dict[Path, Choice]]:
-    """Return the tuned keys and each folder's choice, if all runs are final runs of `tune=`."""
-    keys = list[str]()
-    choices = dict[Path, Choice]()
-    for parent in dict.fromkeys(run.folder.parent for run in runs):
-        if (record := load_tuning_record(parent)) is None:
-            return [], {}
-        keys += [key for key in record.keys if key not in keys]
-        choices |= {parent / name: choice for name, choice in record.index_choices().items()}
-    return (keys, choices) if all(run.folder in choices for run in runs) else ([], {})
+def read_stored_choices(plans: Plans) -> dict[Path, Choice]:
+    """Return the choice of each final run of some sweeps, by its folder."""
+    return {
+        folder / str(number): cell.choice
+        for folder, plan in plans.items()
+        for cell in plan.cells
+        for number in cell.final_runs
+        if cell.choice is not None
+    }
+
+
+def list_tuned_keys(
+    runs: Sequence[FinishedRun], plans: Plans, choices: Mapping[Path, Choice]
+) -> list[str]:
+    """Return the keys of `tune=`, if each run is a final run of a tuned sweep, or kept in one."""
+    tuned = {folder: plan for folder, plan in plans.items() if plan.tuned}
+    kept = {folder / str(number) for folder, plan in tuned.items() for number in plan.kept}
+    others = {run.folder for run in runs} - kept
+    if not others or not all(one in choices and one.parent in tuned for one in others):
+        return []
+    return [*dict.fromkeys(key for plan in tuned.values() for key in plan.tuned)]
 
 
 def apply_stored_choices(
     groups: list[Group], keys: Sequence[str], choices: Mapping[Path, Choice]
 ) -> list[Group] | None:
-    """Join the final runs of each cell; None if two sweeps have the same cell and seed."""
-    pairs = ((group, run) for group in groups for run in group.runs)
-    parts = [group._replace(runs=(run,), choices=[choices[run.folder]]) for group, run in pairs]
+    """Join the final runs of each cell. A run without a choice counts as an only candidate.
+
+    The result is None if a row would have a seed twice, or would pool such a run with other values.
+    """
+    parts = list[Group]()
+    for group in groups:
+        only = Choice([Trial({key: group.settings[key] for key in keys})])
+        usual = next((choices[run.folder] for run in group.runs if run.folder in choices), only)
+        pairs = ((run, choices.get(run.folder, usual)) for run in group.runs)
+        parts += [group._replace(runs=(run,), choices=[choice]) for run, choice in pairs]
     merged = _merge_chosen_groups(parts, keys)
     is_distinct = all(len({run.repeat for run in one.runs}) == one.size for one in merged)
-    return merged if is_distinct else None
+    pooled = list_runs([group for group in merged if len(group.choices) > 1])
+    return merged if is_distinct and all(run.folder in choices for run in pooled) else None
 
 
 def is_test_metric(metric: str) -> bool:

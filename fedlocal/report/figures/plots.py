@@ -49,6 +49,7 @@ from fedlocal.report.figures.layout import (
     lay_out_plot,
 )
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
+from fedlocal.report.runs import is_read_at_end
 from fedlocal.report.selection.columns import find_per_method_keys
 from fedlocal.report.selection.groups import Group, list_runs, list_settings
 from fedlocal.report.settings import (
@@ -274,6 +275,8 @@ def build_client_plot(groups: Sequence[Group], names: DisplayNames = DEFAULT_NAM
 def _read_client_scores(group: Group) -> dict[str, list[float]]:
     """Return the defined values in each numeric column of the runs' clients.csv."""
     columns = dict[str, list[float]]()
+    if not all(map(is_read_at_end, group.runs)):
+        return columns
     for file in filter(Path.exists, (run.folder / CLIENT_SCORES for run in group.runs)):
         text = io.StringIO(read_text(file))
         with wrap_parse_errors(file, "a table of numbers"):

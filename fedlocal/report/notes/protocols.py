@@ -367,6 +367,9 @@ def describe_training_setup(run: FinishedRun) -> dict[str, str]:
     rate, schedule = _describe_learning_rate(run)
     has_several_clients = _read_ledger_column(run, "clients").any()
     examples = _read_ledger_column(run, "examples")
+    # The ledger may go on beyond the round at which the run is read.
+    entries = _read_ledger_column(run, "members")[: len(run.history)].sum()
+    total_steps = _read_ledger_column(run, "steps")[:entries].sum()
     protocol = inferred | run.summary.get("protocol", {})
     # A method may apply these settings outside its client optimizer.
     protocol |= {key: inferred[key] for key in ("weight_decay", "buffers") if key in inferred}
@@ -404,7 +407,7 @@ def describe_training_setup(run: FinishedRun) -> dict[str, str]:
         **{k: run.get_setting(k) or "default" * bool(choices) for k in ("sampling", "loss")},
         "H": run.get_setting("H") * ("H" not in run.summary.get("used", ())),
         "local steps": format_setting_value(run.summary.get("local_steps")),
-        TOTAL_STEPS: str(_read_ledger_column(run, "steps").sum()) if has_several_clients else "",
+        TOTAL_STEPS: str(total_steps) if has_several_clients else "",
         "tokens": format_setting_value(run.summary.get("tokens")),
         "budget": str(read_cost_budget(run) or "none"),
         **{
@@ -457,7 +460,7 @@ def _describe_learning_rate(run: FinishedRun) -> tuple[str, str]:
 
 def _is_default_horizon(run: FinishedRun, key: str, value: str) -> bool:
     """Return whether a setting of `rate` follows from the run's rounds, which differ by method."""
-    rounds = run.get_setting("rounds")
+    rounds = run.get_setting("rounds") or str(run.summary.get("config", {}).get("rounds"))
     if run.get_setting("rate.by_steps") == "true":
         return key in ("by_steps", "at", "rounds", "rate.rounds")
     if key == "at" and rounds.isdecimal():

@@ -2,18 +2,21 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from functools import cache
 from typing import Any
 
 from fedlocal.migrations.rules import LOST_CLIENTS_RULE, RULES
 from fedlocal.report.analysis.clocks import has_measured_seconds
 from fedlocal.report.analysis.predictions import list_runs_without_predictions, read_run_predictions
 from fedlocal.report.names import DisplayNames
-from fedlocal.report.runs import FinishedRun, is_unfinished, name_runs
+from fedlocal.report.runs import FinishedRun, is_read_at_end, is_unfinished, name_runs
 from fedlocal.report.selection.groups import Caveat, Group, has_grown_loss, list_runs
-from fedlocal.report.selection.versions import Records, find_code_versions, load_records
+from fedlocal.report.selection.versions import (
+    EDITED_FILES,
+    Records,
+    find_code_versions,
+    load_records,
+)
 from fedlocal.report.settings import CODE, DATASET_KEYS, STRATEGY, STRATEGY_TARGET, SUPERSEDED_RULES
-from fedlocal.runs.record.modules import list_file_edits
 from fedlocal.runs.record.record import (
     ARRAY_PREFIX,
     ATTRIBUTE_PREFIX,
@@ -22,11 +25,9 @@ from fedlocal.runs.record.record import (
     compare_code,
     compare_layers,
     compare_settings,
-    drop_accepted_edits,
     join_differences,
 )
 from fedlocal.runs.warnings_file import read_warnings
-from fedlocal.settings.user_modules import working_directory_on_sys_path
 from fedlocal.utils.files.run_layout import ORIGIN, WARNINGS
 from fedlocal.utils.flat_config import uses_differential_privacy
 from fedlocal.utils.run_warnings import LOG_CATEGORY
@@ -249,14 +250,14 @@ def note_provenance(groups: Sequence[Group]) -> Iterator[str]:
     if edited := find_code_versions(records):
         items = name_items(edited, recorded)
         yield f"the runs differ in {items}; the setting {CODE} separates their versions"
-    stale, names = _find_stale_runs(recorded, records)
-    if stale:
+    if stale := [run for run in recorded if EDITED_FILES in run.summary]:
+        names = sorted({name for run in stale for name in run.summary[EDITED_FILES]})
         codes = sorted({run.settings.get(CODE, "") for run in stale} - {""})
         versions = ", ".join(f"{CODE}={code}" for code in codes)
         yield (
             f"{name_items(names, stale)} has changed since {name_runs(stale)}"
-            f"{versions and f' ({versions})'}; resume= with the values of such a run and"
-            " checkpoint.rerun_stale=true computes it again"
+            f"{versions and f' ({versions})'}; resume=DIR checkpoint.rerun_stale=true"
+            " computes such runs again"
         )
     for edits in filter(None, dict.fromkeys((*records[run.folder].edits,) for run in recorded)):
         resumed = [run for run in recorded if (*records[run.folder].edits,) == edits]
@@ -270,27 +271,12 @@ def note_provenance(groups: Sequence[Group]) -> Iterator[str]:
     ]:
         yield f"these are means over runs of different code: {'; '.join(mixed)}"
     predicting = (group for group in groups if any(map(read_run_predictions, group.runs)))
-    if lacking := [run for group in predicting for run in list_runs_without_predictions(group)]:
+    without = (run for group in predicting for run in list_runs_without_predictions(group))
+    if lacking := [*filter(is_read_at_end, without)]:
         yield (
             f"{name_runs(lacking)} stored no predictions, so the results from predictions,"
             " such as ROC curves, also omit the other seeds and folds of the same settings"
         )
-
-
-@working_directory_on_sys_path()
-def _find_stale_runs(
-    runs: list[FinishedRun], records: Records
-) -> tuple[list[FinishedRun], list[str]]:
-    """Return the runs whose files, as found from the working directory, differ; and those files."""
-    list_edits = cache(lambda code: list_file_edits(dict(code)))
-    stale = list[FinishedRun]()
-    names = set[str]()
-    for run in runs:
-        record = records[run.folder]
-        if edits := drop_accepted_edits(list_edits((*record.code.items(),)), record):
-            stale.append(run)
-            names.update(edits)
-    return stale, sorted(names)
 
 
 def _find_mismatches_within_groups(

@@ -23,7 +23,7 @@ from fedlocal.settings.overrides import PARSERS, convert_clock_value, is_under_a
 from fedlocal.settings.per_strategy import PER_STRATEGY
 from fedlocal.utils.checks import did_you_mean
 
-_DERIVED_KEYS = (*LENGTH_KEYS, *SCHEDULE_KEYS, MATCHED_JOBS)
+DERIVED_KEYS = (*LENGTH_KEYS, *SCHEDULE_KEYS, MATCHED_JOBS)
 _CONFIG_GROUPS = ("period", "sampling")
 
 
@@ -32,7 +32,7 @@ def hide_derived_keys(run: FinishedRun) -> FinishedRun:
     if not _get_matched_jobs(run):
         return run
     prefix = f"{PER_STRATEGY}.{run.get_setting(STRATEGY)}."
-    keys = (k for k in run.stated if not is_under_any_key(k.removeprefix(prefix), _DERIVED_KEYS))
+    keys = (k for k in run.stated if not is_under_any_key(k.removeprefix(prefix), DERIVED_KEYS))
     return run._replace(stated={key: run.stated[key] for key in keys})
 
 
@@ -44,14 +44,8 @@ def list_baselines_under_their_jobs(runs: list[FinishedRun]) -> list[FinishedRun
     return listed
 
 
-def filter_runs(runs: list[FinishedRun], filters: list[str]) -> list[FinishedRun]:
-    """Return the runs that match each "KEY=VALUE" of `--only`; repeated keys mean "or".
-
-    A baseline keeps only the jobs that match.
-
-    Raises:
-        ValueError: An entry is not KEY=VALUE, or matches no run.
-    """
+def parse_filters(filters: list[str]) -> dict[str, list[str]]:
+    """Return the values that `--only` accepts for each key; ValueError unless each is KEY=VALUE."""
     values = dict[str, list[str]]()
     for setting in filters:
         key, separator, value = setting.partition("=")
@@ -62,7 +56,18 @@ def filter_runs(runs: list[FinishedRun], filters: list[str]) -> list[FinishedRun
             with suppress(ValueError):
                 value = format_setting_value(convert_clock_value(key, value.strip("[]")))
         values.setdefault(key, []).append("" if value == "null" else value)
-    for key, accepted in values.items():
+    return values
+
+
+def filter_runs(runs: list[FinishedRun], filters: list[str]) -> list[FinishedRun]:
+    """Return the runs that match each "KEY=VALUE" of `--only`; repeated keys mean "or".
+
+    A baseline keeps only the jobs that match.
+
+    Raises:
+        ValueError: An entry is not KEY=VALUE, or matches no run.
+    """
+    for key, accepted in parse_filters(filters).items():
         counts = Counter(run.get_setting(key) for run in list_baselines_under_their_jobs(runs))
         for value in (value for value in accepted if value not in counts):
             available = ", ".join(f"{one or 'nothing'} ({count})" for one, count in counts.items())
@@ -125,12 +130,12 @@ def _replace_length(run: FinishedRun, length: list[str]) -> FinishedRun:
     """Return a baseline with a job's settings, as "key=value" texts, in place of its own."""
     texts = dict(one.split("=", 1) for one in length)
     values = {key: format_setting_value(yaml.safe_load(text)) for key, text in texts.items()}
-    kept = {k: v for k, v in run.settings.items() if not is_under_any_key(k, _DERIVED_KEYS)}
+    kept = {k: v for k, v in run.settings.items() if not is_under_any_key(k, DERIVED_KEYS)}
     choices = run.summary.get("choices", {}) | {"period": None}
     choices |= {key: values[key] for key in _CONFIG_GROUPS if key in values}
     # A table repeats a baseline over unused keys, and the methods' keys that it does not state.
     stated = {key: text for key, text in texts.items() if is_under_any_key(key, ALGORITHM_KEYS)}
-    used = {k: v for k, v in run.summary.get("used", {}).items() if k not in _DERIVED_KEYS}
+    used = {k: v for k, v in run.summary.get("used", {}).items() if k not in DERIVED_KEYS}
     used |= {} if "H" in texts else {"H": None}
     run = add_to_summary(run, {"choices": choices, "used": used})
     return run._replace(settings=kept | {"period": ""} | values, stated={**run.stated, **stated})

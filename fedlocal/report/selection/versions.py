@@ -7,12 +7,27 @@ rounds does not matter to a run that stopped at its goal.
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from hashlib import sha256
 from pathlib import Path
 
-from fedlocal.report.runs import FinishedRun, add_settings, read_formulas, read_hydra_yaml
+from fedlocal.report.planned import Plans
+from fedlocal.report.project import find_root
+from fedlocal.report.runs import (
+    FinishedRun,
+    add_settings,
+    add_to_summary,
+    read_formulas,
+    read_hydra_yaml,
+)
 from fedlocal.report.selection.columns import is_unused_privacy_rounds_key
-from fedlocal.report.selection.groups import group_runs, list_runs, list_settings
+from fedlocal.report.selection.groups import (
+    Caveat,
+    add_caveat,
+    group_runs,
+    list_runs,
+    list_settings,
+)
 from fedlocal.report.settings import (
     CODE,
     DATA_VERSION,
@@ -25,11 +40,21 @@ from fedlocal.report.settings import (
     get_root_key,
     group_rows,
 )
-from fedlocal.runs.record.record import ATTRIBUTE_PREFIX, VARIABLE_PREFIX, RunRecord, load_record
+from fedlocal.runs.record.modules import list_file_edits
+from fedlocal.runs.record.record import (
+    ATTRIBUTE_PREFIX,
+    VARIABLE_PREFIX,
+    RunRecord,
+    drop_accepted_edits,
+    load_record,
+)
 from fedlocal.settings.known_keys import BY_STEPS_KEY, INTERVAL_KEY
+from fedlocal.settings.user_modules import working_directory_on_sys_path
 
 type Records = Mapping[Path, RunRecord]
 
+# The entry of a summary that lists the files which have changed since a stale run.
+EDITED_FILES = "edited files"
 LIMIT_KEYS = ("rounds", "steps")
 _ROUNDS_FORMULA = "${rounds}"
 _REFERS_TO_LENGTH = re.compile(r"\$\{(rounds|steps)}")
@@ -62,6 +87,29 @@ def mark_code_versions(runs: list[FinishedRun], records: Records) -> list[Finish
         return f"v{sha256(repr(sorted(digests)).encode()).hexdigest()[:6]}"
 
     return [add_settings(run, {CODE: name_version(run)}) for run in runs]
+
+
+@working_directory_on_sys_path()
+def mark_stale_runs(runs: list[FinishedRun], records: Records, plans: Plans) -> list[FinishedRun]:
+    """Mark the runs whose files have changed, and list these files in their summaries.
+
+    The files are those of a sweep's project, or else those that the working directory gives.
+    """
+    roots = {
+        folder: find_root(folder, plan.project) or Path(plan.project.root)
+        for folder, plan in plans.items()
+    }
+    list_edits = cache(lambda code, root: list_file_edits(dict(code), root))
+
+    def mark(run: FinishedRun) -> FinishedRun:
+        if (record := records.get(run.folder)) is None:
+            return run
+        edits = list_edits((*record.code.items(),), roots.get(run.folder.parent))
+        if not (names := [*drop_accepted_edits(edits, record)]):
+            return run
+        return add_caveat(add_to_summary(run, {EDITED_FILES: names}), Caveat.STALE)
+
+    return [*map(mark, runs)]
 
 
 def find_code_versions(records: Records) -> dict[str, dict[Path, str]]:
@@ -182,10 +230,10 @@ def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun]
     Returns:
         The runs, and notes on whether runs with different limits are compared.
     """
-    stopped = [*filter(_has_stopped_early, runs)]
+    stopped = [*filter(has_stopped_early, runs)]
     if not stopped or len({_get_limits(run.stated) for run in runs}) == 1:
         return runs, []
-    complete = {_get_limits(run.stated): run for run in runs if not _has_stopped_early(run)}
+    complete = {_get_limits(run.stated): run for run in runs if not has_stopped_early(run)}
     uncapped = [*map(_remove_limits, runs)]
     is_within = all(_has_ended_within_limit(x, one) for x in stopped for one in complete.values())
     merges_runs = _count_distinct_runs(uncapped) < _count_distinct_runs(runs)
@@ -203,6 +251,14 @@ def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun]
     if len(intervals) > 1:
         note += f"; they checked the goal every {' or '.join(intervals)} rounds ({INTERVAL_KEY})"
     return uncapped, [note]
+
+
+def find_scheduled_length(run: FinishedRun) -> str | None:
+    """Return the length that a run's schedule was made for; None if no setting follows a length.
+
+    The text is "" for the run's own length, and for example "2 rounds" if the run was extended.
+    """
+    return _find_original_schedule(run)[1] if _find_length_formulas(run) else None
 
 
 def _find_original_schedule(run: FinishedRun) -> tuple[Settings, str]:
@@ -245,7 +301,7 @@ def _get_limits(stated: Mapping[str, str]) -> tuple[str | None, ...]:
     return tuple(map(stated.get, LIMIT_KEYS))
 
 
-def _has_stopped_early(run: FinishedRun) -> bool:
+def has_stopped_early(run: FinishedRun) -> bool:
     """Return whether a run met its target or ran out of patience."""
     if run.get_setting("goal.stop") == "true" and run.summary.get("rounds_to_target"):
         return not run.diverged

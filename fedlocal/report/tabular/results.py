@@ -66,7 +66,7 @@ from fedlocal.report.tabular.csv_files import (
     format_seeds,
     list_result_columns,
 )
-from fedlocal.report.tabular.table import Cell, Column, Table, build_cell, list_breaks
+from fedlocal.report.tabular.table import Cell, Column, Table, build_cell, format_marks, list_breaks
 from fedlocal.utils.checks import did_you_mean
 
 UNRANKED_COLUMNS = ("round", "local_steps", "tokens", "wall_seconds", "lr", "period")
@@ -102,13 +102,14 @@ def build_run_table(report: Report) -> Table:
 def build_group_table(report: Report) -> Table:
     """Build a table with all final results of each configuration."""
     groups = report.displayed_groups
-    keys = report.split_keys(groups)
+    rows = [*groups, *report.empty_rows]
     names = _name_last_round(report)
-    extra = [_read_settings(group, report.tuned_keys) for group in groups]
-    for row, group in zip(extra, groups, strict=True):
+    extra = [_read_settings(group, report.tuned_keys) for group in rows]
+    for row, group in zip(extra, rows, strict=True):
         row.update(n=str(group.size), seeds=format_seeds(group))
     measures = _list_result_measures(groups)
-    table = _build_sweep_table(Results(groups), measures, keys, names, (), extra, UNRANKED_COLUMNS)
+    keys = report.split_keys(rows)
+    table = _build_sweep_table(rows, measures, keys, names, (), extra, UNRANKED_COLUMNS)
     return table.add_notes(_explain_rows(report))
 
 
@@ -131,7 +132,7 @@ def build_cost_table(report: Report, costs: Sequence[Measure]) -> Table:
     blocks = keys.group_by_condition(list_settings(groups))
     groups = [x for block in blocks for x in sorted((groups[at] for at in block), key=list_bytes)]
     extra = [_read_settings(group, [*method_keys, *report.tuned_keys]) for group in groups]
-    return _build_sweep_table(Results(groups), costs, keys, report.names, extra=extra)
+    return _build_sweep_table(groups, costs, keys, report.names, extra=extra)
 
 
 def build_client_table(report: Report, groups: list[Group]) -> tuple[Table, list[Row]]:
@@ -188,18 +189,20 @@ def build_paper_tables(
     published = [key for key in published if key in results.final_values]
     scores = [*dict.fromkeys(published + results.default_metrics)]
     costs = [key for key in list_costs(groups) if key not in UNRANKED_COLUMNS]
+    all_rows = [*groups, *report.empty_rows]
     if CLIENT in pivot_keys and CLIENT not in groups[0].settings:
         results = Results(groups := _split_results_by_client(groups, columns))
+        all_rows = groups
         scores = ["auc" if "auc" in results.prediction_metrics else "accuracy"]
     elif report.has_stated_target and any(map(has_stopped_at_target, list_runs(groups))):
         # The final scores of such runs say only how far their last round has passed the target.
         scores, costs = ["seconds"], ["rounds", "bytes"]
-    settings = list_settings(groups)
+    settings = list_settings(all_rows)
     varied = dict.fromkeys(list_varied_keys(settings) + list_varied_keys_without_name(settings))
     if unknown := [key for key in report.figure_options.compared if key not in varied]:
         listed = ", ".join(varied) or "none does"
         raise ValueError(f"--compare must be a setting that varies ({listed}); got {unknown[0]}")
-    keys = report.split_keys(groups)
+    keys = report.split_keys(all_rows)
     available = results.list_measures(report.target)
     # The setting `lr` is meant, and not the last logged rate.
     hidden = {*report.implied_keys, *report.tuned_keys} - TARGET_COSTS.keys()
@@ -211,8 +214,8 @@ def build_paper_tables(
     measures = [available[key] for key in columns if key not in asked]
     defaults = [available[key] for key in (scores[:1] if pivot_keys else scores + costs)]
     shown = [*report.tuned_keys * (not pivot_keys), *asked]
-    extra = [_read_settings(group, shown) for group in groups]
-    table = _build_sweep_table(results, measures or defaults, keys, names, pivot_keys, extra)
+    extra = [_read_settings(group, shown) for group in all_rows]
+    table = _build_sweep_table(all_rows, measures or defaults, keys, names, pivot_keys, extra)
     # The privacy cost of a choice counts the runs that `--best` has left out, too.
     notes = [*_explain_rows(report, asked), *report.run_table_notes]
     if not report.figure_options.compared:
@@ -239,6 +242,8 @@ def _list_result_measures(groups: Sequence[Group]) -> list[Measure]:
 
 def _read_settings(group: Group, keys: Sequence[str]) -> Settings:
     """Return a group's values of any keys; "or" joins those that differ between its runs."""
+    if not group.runs:
+        return {key: group.all_settings.get(key, "") for key in keys}
     values = {key: dict.fromkeys(run.get_setting(key) for run in group.runs) for key in keys}
     return {key: " or ".join(some) for key, some in values.items()}
 
@@ -284,7 +289,7 @@ def _format_score(scores: dict[str, float], metric: str, factor: int) -> str:
 
 
 def _build_sweep_table(
-    results: Results,
+    groups: Sequence[Group],
     measures: Sequence[Measure],
     keys: ComparisonKeys,
     names: DisplayNames = DEFAULT_NAMES,
@@ -295,7 +300,7 @@ def _build_sweep_table(
     """Build a table of results, with the best of each condition in bold.
 
     Args:
-        results: The groups.
+        groups: The groups. Those without runs come last, and show only their marks.
         measures: What the columns show.
         keys: Keys of the methods, and of the conditions within which they are ranked.
         names: Display names.
@@ -306,7 +311,8 @@ def _build_sweep_table(
     Raises:
         ValueError: A pivot key does not vary.
     """
-    groups = results.groups
+    results = Results([group for group in groups if group.runs])
+    empty = [Cell("-", format_marks(group.caveats)) for group in groups if not group.runs]
     varied = [*keys.conditions, *keys.method_keys]
     if unknown := [key for key in pivot_keys if key not in varied]:
         listed = ", ".join(varied)
@@ -331,15 +337,16 @@ def _build_sweep_table(
             choose_measure_unit(results, measure, measures, names),
             results.summarize(measure),
             0 if measure.name in unranked else get_metric_direction(measure.name, groups),
-            blocks,
+            [[at for at in block if groups[at].runs] for block in blocks],
             is_cost=measure.name in UNITS or measure.target is not None,
         )
+        all_cells = [*whole.cells, *empty]
         has_title = len(measures) > 1 or not pivot_keys
         notes = [f"Shown: {whole.heading}."] * (not has_title)
         for pivot, titles in zip(pivots, levels, strict=True):
             values = get_row_values(pivot, pivot_keys)
             found = (places.get(((*line.values(),), values)) for line in lines)
-            cells = [Cell("-") if at is None else whole.cells[at] for at in found]
+            cells = [Cell("-") if at is None else all_cells[at] for at in found]
             headings = [whole.heading] * has_title + titles
             # A method's name may stand for several keys, which leaves its column fewer headings.
             path = (*headings, *[""] * (max(map(len, levels)) - len(titles)))

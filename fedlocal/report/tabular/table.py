@@ -4,7 +4,7 @@ Source: Fear. Publication quality tables in LaTeX. https://ctan.org/pkg/booktabs
 """
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, groupby
 from pathlib import Path
@@ -36,6 +36,7 @@ MIN_HEADING_WIDTH = 14
 MAX_SPACED_COLUMNS = 8
 _LATEX_MARKS = {
     "†": r"\dagger", "‡": r"\ddagger", "§": r"\S", "¶": r"\P", "◊": r"\diamond", "‖": r"\|",
+    "⊗": r"\otimes", "○": r"\circ", "?": "?", "△": r"\triangle", "∅": r"\emptyset", "≈": r"\approx",
 }  # fmt: skip
 
 
@@ -143,11 +144,15 @@ def list_breaks(blocks: Sequence[Sequence[int]]) -> list[int]:
     return [*accumulate(map(len, blocks[:-1]))]
 
 
+def format_marks(caveats: Container[Caveat]) -> str:
+    """Return the marks of some caveats, always in the same order."""
+    return "".join(one.mark for one in Caveat if one in caveats)
+
+
 def build_cell(text: str, caveats: Iterable[Caveat], is_bold: bool = False) -> Cell:
     """Return a cell with the marks of its caveats; a cell without a result has none."""
     shown = {one for one in caveats if (one, text) != (Caveat.DIVERGED, "diverged")}
-    marks = "".join(one.mark for one in Caveat if one in shown)
-    return Cell(text, "" if text in ("", "-") else marks, is_bold)
+    return Cell(text, "" if text in ("", "-") else format_marks(shown), is_bold)
 
 
 def write_table(table: Table, file: Path) -> None:

@@ -86,12 +86,18 @@ def list_absolute_imports(module: str, file: Path) -> Iterator[str]:
             yield path if path == WILDCARD_SUFFIX else resolve_name(path, package)
 
 
-def list_file_edits(code: Mapping[str, str]) -> Edits:
-    """Return the files among a record's `code` that have changed, without importing any."""
+def list_file_edits(code: Mapping[str, str], root: Path | None = None) -> Edits:
+    """Return the files among a record's `code` that have changed, without importing any.
+
+    A file in `root` takes precedence over the one that an import would find.
+    """
     files = (name.removesuffix(".py") for name in code if name.endswith(".py"))
     modules = {name.removesuffix("/__init__").replace("/", ".") for name in files}
     packages = {*map(get_top_level_package, modules)}
-    return compare_common_keys(code, digest_user_source_files(modules, packages))
+    present = digest_user_source_files(modules, packages)
+    own = {name: root / name for name in code if root and name.endswith(".py")}
+    present |= {name: _read_module_source(x).digest for name, x in own.items() if x.is_file()}
+    return compare_common_keys(code, present)
 
 
 def _iter_user_submodules(package: str, user_packages: Collection[str]) -> Iterator[str]:
