@@ -42,7 +42,7 @@ START_TIMEOUT_SECONDS = 120.0
 POLL_SECONDS = 0.05
 
 # The ServerApp's grid is in memory, so polls for replies cost little; see `transport.py`.
-FAST_POLLS_ENV = {"FEDLOCAL_POLL_SECONDS": "0.01"}
+FAST_POLLS_ENV = {"FEDLOCAL_POLL_SECONDS": "0.01", "FEDLOCAL_MAX_POLL_SECONDS": "0.03"}
 
 # Error text of Ray when its start takes more than 30 seconds, which no setting changes.
 RAY_TIMEOUT_TEXT = "The current node timed out during startup"

@@ -32,6 +32,8 @@ log = get_logger(__name__)
 # Shortest pause in seconds between two polls for replies. `fedlocal-deploy superlink` sets the
 # variable, because each poll costs its SuperLink CPU time.
 MIN_POLL_SECONDS = float(os.environ.get("FEDLOCAL_POLL_SECONDS", "0.05"))
+# The longest pause. The engine sets the variable, since a late poll would leave its GPU idle.
+_MAX_POLL_SECONDS = float(os.environ.get("FEDLOCAL_MAX_POLL_SECONDS", "inf"))
 
 # Seconds after which a wait for replies is first announced; each further notice doubles them.
 FIRST_NOTICE_SECONDS = 30.0
@@ -153,7 +155,8 @@ def send_and_stream_replies(
                 )
                 print(escape_control_characters(text), flush=True)
                 notice_seconds *= 2
-            sleep(choose_poll_interval(monotonic() - sent_at, MIN_POLL_SECONDS))
+            pause = choose_poll_interval(monotonic() - sent_at, MIN_POLL_SECONDS)
+            sleep(min(pause, _MAX_POLL_SECONDS))
     for node in pending_nodes.values():
         warn(node, f" within {timeout_seconds:g} s")
 

@@ -53,7 +53,7 @@ def saved_rounds(monkeypatch):
     return found
 
 
-@pytest.mark.parametrize("seed", [*range(7), *sample(range(7, 28), 1)])
+@pytest.mark.parametrize("seed", [*range(7, 14), *sample(range(14, 35), 1)])
 def test_crashes_at_random_moments_change_no_bit(seed, tmp_path, monkeypatch):
     check_random_crashes(seed, tmp_path, monkeypatch, "cpu")
 
