@@ -198,3 +198,18 @@ def test_a_killed_worker_and_an_interrupt_change_no_bit_on_a_gpu(start, here, tm
     assert f"resuming after round {stopped}\n" in finish(start("resume=run", **environment))
     finish(start(*job, "hydra.run.dir=calm", **environment))
     assert_same_results(here / "run", here / "calm")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("runtime", ["runtime", "runtime.inner"], ids=["in_turn", "on_the_engine"])
+def test_jobs_that_share_a_model_compile_it_once(start, here, runtime):
+    jobs = "-m", "model=logistic", "batch_size=8", "rounds=2", "hydra.sweep.dir=there"
+    grid = "K=4,8", "H=2,5", "partition.alpha=1,10", "lr=0.1,0.05"
+    engine = ("runtime=flower", "runtime.supernodes=1") * (runtime != "runtime")
+    # As for a ResNet on a GPU. A batch of clients has a graph for each number of them.
+    plan = f"{runtime}.program=compiled", f"{runtime}.clients_per_batch=1"
+    cache = here / "cache"
+    out = finish(start(*jobs, *grid, *engine, *plan, TORCHINDUCTOR_CACHE_DIR=str(cache)))
+    assert len(read_hashes(here / "there")) == 16 and "uncompiled" not in out
+    # Torch adds a file for each graph that it does not find there.
+    assert len([*cache.glob("fxgraph/*/*/*")]) == 1
