@@ -46,6 +46,6 @@ def test_a_sweep_reuses_and_averages_the_runs_of_both_spellings(cli, here, numbe
     sweep = "-m", *SMALL, "hydra.sweep.dir=sweep"
     assert cli(*sweep, "clock.bandwidth_bytes=1Mbit,20Mbit", "seed=0").code == 0
     assert cli(*sweep, f"clock.bandwidth_bytes={number}", "seed=0,1").code == 0
-    report(["sweep", "--only", "clock.bandwidth_bytes=20Mbit"])
-    (group,) = csv.DictReader((here / "sweep/groups.csv").read_text().splitlines())
+    report(["sweep", "--only", "clock.bandwidth_bytes=20Mbit", "--out", "o"])
+    (group,) = csv.DictReader((here / "o/groups.csv").read_text().splitlines())
     assert (group["clock.bandwidth_bytes"], group["seeds"]) == ("2500000", "0 1")

@@ -96,7 +96,7 @@ def test_a_resume_writes_the_report_only_if_it_has_changed(cli):
     assert is_drawn_by("seed=2")
     Path("s/groups.md").unlink()
     assert is_drawn_by()
-    report(["s", "--only", "seed=0"])
+    report(["s", "--percent"])
     assert is_drawn_by() and len(pd.read_csv("s/summary.csv")) == 3
     Path("s/0").rename("moved")
     assert is_drawn_by() and len(pd.read_csv("s/summary.csv")) == 2
@@ -126,7 +126,7 @@ def test_the_stale_run_of_a_dropped_value_is_named(cli, edit, capsys):
     edit()
     outcome = cli("resume=s", "lr=0.05", "checkpoint.rerun_stale=true")
     old, new = pd.read_csv("s/summary.csv")["code"]
-    note = f"mine.py has changed since run 0 (code={old}); resume= with the values"
+    note = f"mine.py has changed since run 0 (code={old}); resume=DIR"
     assert old != new and note in outcome.out
     Path("s/0").rename("s/2")
     report(["s"])
