@@ -96,6 +96,7 @@ nav:
       - methods/debugging.md
   - Run:
       - run/gpu.md
+      - run/gpu-box.md
       - run/flower.md
       - run/distributed.md
       - run/own-script.md

@@ -1,7 +1,7 @@
 """The commands of the manual, shortened to two rounds, with the files that its pages show.
 
-Those of paper.md and of the cross-validation run in full in test_paper_pages.py, and those of
-reproduce.md in tests/recipes.
+Those of paper.md and of the cross-validation run in full in test_paper_pages.py, those of
+reproduce.md in tests/recipes, and those of gpu-box.md in test_gpu_box_page.py.
 """
 
 import gzip
@@ -29,7 +29,7 @@ REFERENCE = (
     "resume",
     "client-optimizers",
 )
-ELSEWHERE = {"paper.md", "reproduce.md"}
+ELSEWHERE = {"gpu-box.md", "paper.md", "reproduce.md"}
 COMMAND = re.compile(r"(?:^    |\| `)(fedlocal(?:-report|-runs)?(?: (?:\\\n|[^`\n])*|$))", re.M)
 PAGES = [
     page

@@ -78,8 +78,11 @@ def check_engine_run_continues(release, cli):
 
 
 @each_release
-def test_a_run_of_the_engine_continues(release, cli, engine_in_process):  # noqa: F811
+@pytest.mark.parametrize("workers", [1, 2])
+def test_a_run_of_the_engine_continues(release, workers, cli, engine_in_process, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("fedlocal.flower.engine.engine._count_usable_cores", lambda: workers)
     check_engine_run_continues(release, cli)
+    assert [engine.actors for engine in engine_in_process] == [workers]
 
 
 @each_release
