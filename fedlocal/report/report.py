@@ -224,7 +224,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     if options.best and not all(group.is_finished for group in groups):
         notes.append("--best leaves out the unfinished runs")
     groups, tuned_keys, has_tuning_runs = _apply_tuning(groups, tuned_keys, choices, options)
-    groups, empty_rows = place_gaps(groups, options.gaps)
+    groups, empty_rows = place_gaps(groups, options.gaps, tuned_keys)
     groups, missing_notes = mark_missing_runs(groups)
     notes += missing_notes + tuning.list_tuning_notes(groups, tuned_keys, has_tuning_runs)
     rows = list_settings(baselines.repeat_groups_over_ignored_keys(groups))

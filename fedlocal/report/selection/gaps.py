@@ -55,7 +55,9 @@ def filter_gaps(gaps: Iterable[Gap], accepted: dict[str, list[str]]) -> list[Gap
     ]
 
 
-def place_gaps(groups: list[Group], gaps: Sequence[Gap]) -> tuple[list[Group], list[Group]]:
+def place_gaps(
+    groups: list[Group], gaps: Sequence[Gap], tuned_keys: Sequence[str]
+) -> tuple[list[Group], list[Group]]:
     """Return the groups with the marks of their missing runs, and a group for each empty row.
 
     The groups gain the settings in which only an empty row differs from them.
@@ -67,7 +69,7 @@ def place_gaps(groups: list[Group], gaps: Sequence[Gap]) -> tuple[list[Group], l
         for run in group.runs:
             places.setdefault(run.folder, set()).add(at)
     alone = [gap for gap in gaps if places.keys().isdisjoint(gap.siblings)]
-    rows = _add_settings(groups, alone)
+    rows = _add_settings(groups, alone, ignored=[FOLD, *tuned_keys])
     defaults = _read_defaults(rows)
     for gap in gaps:
         if not (found := {at for folder in gap.siblings for at in places.get(folder, ())}):
@@ -81,13 +83,15 @@ def place_gaps(groups: list[Group], gaps: Sequence[Gap]) -> tuple[list[Group], l
     return rows[: len(groups)], rows[len(groups) :]
 
 
-def _add_settings(groups: Sequence[Group], gaps: Sequence[Gap]) -> list[Group]:
+def _add_settings(
+    groups: Sequence[Group], gaps: Sequence[Gap], ignored: Sequence[str]
+) -> list[Group]:
     """Add each key for which a gap states a value that no group has."""
     stated = dict.fromkeys(item for gap in gaps for item in gap.cell.items())
     keys = [
         key
         for key, value in stated
-        if key not in (FOLD, *groups[0].settings) and "${" not in value
+        if key not in (*ignored, *groups[0].settings) and "${" not in value
         if all(group.runs[0].get_setting(key) != value for group in groups)
     ]
     added = ({key: group.runs[0].get_setting(key) for key in keys} for group in groups)

@@ -84,6 +84,12 @@ def test_a_cell_without_a_choice_has_a_row(sweep):
     assert read_groups(sweep, "strategy lr caveats") == ["a,0.3,grid_edge", "b,,no_choice"]
 
 
+def test_a_missing_candidate_marks_the_row_of_the_best_one(sweep):
+    for lr, curve in (0.1, POOR), (0.2, GOOD), (0.3, None):
+        sweep.add_cell(f"strategy=a lr={lr}", curve)
+    assert read_groups(sweep, "lr caveats", "--best", "lr") == ["0.2,grid_edge unfinished"]
+
+
 def test_a_kept_run_is_never_pooled_with_other_values(sweep):
     sweep.add_tuned_cell("strategy=a", {0.1: POOR, 0.3: GOOD}, {0.3: GOOD})
     sweep.plan.kept.append(sweep.add_job("strategy=b lr=0.1"))
