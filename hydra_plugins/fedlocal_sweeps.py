@@ -127,7 +127,7 @@ class LocalLauncher(BasicLauncher):
     def _record_job_failure(self, job: Job, exit_code: int, reason: str) -> JobReturn:
         """Record a failure in the sweep's folder; report completion, so that Hydra continues."""
         from fedlocal.cli.failures import record_failed_job
-        from fedlocal.cli.sweeps.jobs import SUBDIR_PREFIX
+        from fedlocal.cli.sweeps.launch import SUBDIR_PREFIX
         from fedlocal.settings.overrides import is_hydra_override
 
         assert self.config is not None

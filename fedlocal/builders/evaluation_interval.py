@@ -24,7 +24,12 @@ from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.goal import COST_FIELDS
 from fedlocal.rounds.metrics import LOCAL_LOSS
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.settings.known_keys import INTERVAL_BY_COST, MATCHED_JOBS, is_default_interval
+from fedlocal.settings.known_keys import (
+    INTERVAL_BY_COST,
+    MATCHED_JOBS,
+    is_default_interval,
+    read_interval_share,
+)
 from fedlocal.settings.overrides import flatten_unresolved
 
 # Local steps between the evaluations of a run that patience or a budget ends. Every round would
@@ -43,7 +48,9 @@ def fill_evaluation_interval(
     if sim.goal.is_set and is_default_interval(written):
         every = _choose_goal_interval(sim)
     elif INTERVAL_BY_COST in written and not depends_on_evaluations(sim):
-        every = choose_interval(sim, _measure_run(cfg, sim, problem), sim.evaluate.interval)
+        work, share = _measure_run(cfg, sim, problem), read_interval_share(written)
+        work = work._replace(rounds=ceil(work.rounds * share), steps=float(work.steps * share))
+        every = choose_interval(sim, work, sim.evaluate.interval)
     else:
         return sim
     cfg.evaluate.every = every

@@ -21,9 +21,11 @@ from fedlocal.utils.files.run_layout import (
     ERROR,
     FAILED,
     HYDRA_RECORDS,
+    PLAN,
     STORED_CONF,
     SUMMARY,
     SWEEP,
+    TUNING,
 )
 from fedlocal.utils.files.writing import delete_file, delete_folder
 from fedlocal.utils.machine.launchers import get_rank
@@ -35,7 +37,7 @@ from fedlocal.utils.user_code import FEDLOCAL_FOLDERS, is_user_file
 # Warnings about the command line, which concern all of its jobs.
 COMMAND_WARNINGS = WarningLog()
 # Files that are written before a job starts.
-STARTUP_FILES = (HYDRA_RECORDS, SWEEP, STORED_CONF, FAILED)
+STARTUP_FILES = (HYDRA_RECORDS, SWEEP, PLAN, TUNING, STORED_CONF, FAILED)
 # Environment variable that keeps all frames.
 FULL_TRACEBACK_VARIABLE = "FEDLOCAL_FULL_TRACEBACK"
 

@@ -15,20 +15,26 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.cli.failures import print_notice
+from fedlocal.cli.project import check_working_directory, describe_project, drop_root, enter_root
 from fedlocal.jobs.provenance import has_rounds, load_origin
-from fedlocal.jobs.stored_settings import LENGTH_KEYS, locate_stored_run
+from fedlocal.jobs.stored_settings import locate_stored_run
 from fedlocal.migrations import upgrade
+from fedlocal.report.plan import LENGTH_KEYS, Project, load_plan
+from fedlocal.report.project import find_root
 from fedlocal.settings.errors import ConfigError, format_error_line
 from fedlocal.settings.overrides import (
+    FOLDER_KEYS,
     PLACE_KEYS,
     STORED_CONF_KEY,
     STRICT_KEY,
+    is_hydra_override,
     override_key,
     quote_for_hydra,
     read_search_path,
 )
 from fedlocal.utils.files.reading import require_regular_file, wrap_parse_errors
-from fedlocal.utils.files.run_layout import ERROR, HYDRA_RECORDS, ORIGIN, STORED_CONF, SWEEP
+from fedlocal.utils.files.run_layout import ERROR, HYDRA_RECORDS, ORIGIN, PLAN, STORED_CONF, SWEEP
+from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.machine.launchers import (
     RANK_VARIABLE,
     TASK_GROUP_VARIABLE,
@@ -43,9 +49,8 @@ from fedlocal.utils.run_warnings import print_warning
 from fedlocal.utils.spelling import to_stored_spelling
 
 RESUME_PREFIX = "resume="
-_FOLDER_KEYS = ("hydra.sweep.dir", "hydra.run.dir", "hydra.mode")
 # Stored overrides that are given again, or that applied to one command only.
-_TRANSIENT_KEYS = (*_FOLDER_KEYS, *PLACE_KEYS, STRICT_KEY)
+_TRANSIENT_KEYS = (*FOLDER_KEYS, *PLACE_KEYS, STRICT_KEY)
 # Connection timeout of a task that lacks the folder of `resume=`, and may be an independent run.
 GUESS_SECONDS = 120.0
 RUN_DIR_PREFIX = "hydra.run.dir="
@@ -69,7 +74,9 @@ def resumed_arguments_context(arguments: list[str]) -> Iterator[list[str]]:
     with suppress(Exception):
         config_file = require_regular_file(folder / HYDRA_RECORDS / "config.yaml")
         has_ranks = is_distributed(OmegaConf.load(config_file))
-    has_run = (folder / HYDRA_RECORDS).is_dir() or (folder / SWEEP).is_file()
+    has_run = (folder / HYDRA_RECORDS).is_dir() or any(
+        (folder / x).is_file() for x in (SWEEP, PLAN)
+    )
     needs_rank_zero = not has_run and (tasks.rank if tasks else get_rank()) > 0
     if has_ranks or needs_rank_zero:
         export_torchrun_variables()
@@ -89,27 +96,37 @@ def resumed_arguments_context(arguments: list[str]) -> Iterator[list[str]]:
 def _expand_resume_argument(resume: str, added: list[str]) -> list[str]:
     """Return the overrides of the run or sweep of `resume=DIR`, with the `added` ones.
 
-    Relative paths refer to the folder in which the run was started, which becomes the working
-    directory if it still exists.
+    Its project becomes the working directory. Of a sweep with a plan, they are only Hydra's.
 
     Raises:
         ConfigError: DIR holds no run and no sweep.
     """
     added = [*added]
     folder = Path(resume.removeprefix(RESUME_PREFIX)).absolute()
-    if moved := [one for one in added if override_key(one) in _FOLDER_KEYS]:
+    if moved := [one for one in added if override_key(one) in FOLDER_KEYS]:
         raise ConfigError(f"{moved[0]} would change the resumed run, which stays in its folder")
     replaced = {to_stored_spelling(override_key(one)) for one in added}
     if not replaced.isdisjoint(LENGTH_KEYS):
         replaced.update(LENGTH_KEYS)
-    if (folder / SWEEP).is_file():
-        stored, place = _read_command_and_chdir(folder / SWEEP)
+    if (plan := load_plan(folder)) is not None or (folder / SWEEP).is_file():
+        if plan is None or plan.command is not None:
+            stored, project = _read_command(folder / SWEEP)
+        else:
+            stored, project = plan.hydra, plan.project
+        stored = [one for one in stored if plan is None or is_hydra_override(one)]
+        if (root := find_root(folder, project)) is None:
+            check_working_directory(folder, project)
+        enter_root(root or Path.cwd())
+        place = Path(project.inside or folder)
         # Trackers group the jobs by the last two parts of the path, as it was given.
         is_given = len(place.parts) == 1 and place.resolve() == folder.resolve()
         added += [f"hydra.sweep.dir={quote_for_hydra(place if is_given else folder)}"]
         added += ["hydra.mode=MULTIRUN"]
     elif (folder / HYDRA_RECORDS).is_dir():
-        stored, _ = _read_command_and_chdir(folder / HYDRA_RECORDS / "hydra.yaml")
+        stored, project = _read_command(folder / HYDRA_RECORDS / "hydra.yaml")
+        has_files = all(map(os.path.exists, project.files)) or not os.path.isdir(project.root)
+        # A run compares the contents of its files itself.
+        enter_root(find_root(folder, project) or (Path.cwd() if has_files else Path(project.root)))
         added += [f"hydra.run.dir={quote_for_hydra(folder)}", "hydra.mode=RUN"]
         # A job that has failed before its first checkpoint reads the present files.
         if (folder / ORIGIN).is_file() and (has_rounds(folder) or not (folder / ERROR).exists()):
@@ -135,8 +152,8 @@ def _expand_resume_argument(resume: str, added: list[str]) -> list[str]:
     return [one for _, one in sorted(placed, key=itemgetter(0))]
 
 
-def _read_command_and_chdir(path: Path) -> tuple[list[str], Path]:
-    """Return the overrides and the sweep's folder in Hydra's record, and change to its directory.
+def _read_command(path: Path) -> tuple[list[str], Project]:
+    """Return the overrides and the project in Hydra's record.
 
     Raises:
         ValueError: The file is damaged.
@@ -149,11 +166,12 @@ def _read_command_and_chdir(path: Path) -> tuple[list[str], Path]:
         stored_format = hydra.get("callbacks", {}).get("table", {}).get("format", 1)
         task, own = ([str(one) for one in hydra["overrides"][key]] for key in ("task", "hydra"))
         task = upgrade("command", {"format": stored_format, "overrides": task}, path)["overrides"]
-        if (cwd := Path(hydra["runtime"]["cwd"])).is_dir():
-            os.chdir(cwd)
-        places = read_search_path(hydra)
+        root = Path(hydra["runtime"]["cwd"])
+        folder = hydra["sweep"]["dir"] if path.name == SWEEP else hydra["runtime"]["output_dir"]
+        places = drop_root(read_search_path(hydra), root)
     if path.name != SWEEP and (path.parents[1] / ORIGIN).is_file():
-        task = load_origin(path.parents[1]).overrides
+        task, record, *_ = load_origin(path.parents[1])
+    named = [*flatten(record).items(), *(one.partition("=")[::2] for one in (*task, *places))]
     if path.name != SWEEP and STORED_CONF_KEY in map(override_key, own):
         # The sweep may have moved.
         copies = [one / STORED_CONF for one in path.parents if (one / STORED_CONF).is_file()]
@@ -161,7 +179,7 @@ def _read_command_and_chdir(path: Path) -> tuple[list[str], Path]:
     elif (copy := path.with_name(STORED_CONF)).is_file():
         places += [f"+{STORED_CONF_KEY}={quote_for_hydra(copy)}"]
     kept = [one for one in (*task, *own) if override_key(one) not in _TRANSIENT_KEYS]
-    return [*kept, *places], Path(str(hydra["sweep"]["dir"]))
+    return [*kept, *places], describe_project(root, Path(str(folder)), named)
 
 
 def is_distributed(cfg: Any) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import cached_property
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +24,12 @@ from fedlocal.jobs.provenance import (
     is_same_setting,
     load_origin,
 )
+from fedlocal.migrations import read_stored
 from fedlocal.migrations.rules import SPLIT_RULE, has_all_keys
 from fedlocal.migrations.settings import restore_default_interval
+from fedlocal.report.plan import LENGTH_KEYS
+from fedlocal.rounds.evaluations.columns import infer_higher_is_better
+from fedlocal.rounds.goal import COST_FIELDS
 from fedlocal.settings.compose import ComposedConfig, compose_overrides
 from fedlocal.settings.errors import ConfigError
 from fedlocal.settings.hydra_state import imitate_job
@@ -34,12 +39,15 @@ from fedlocal.settings.known_keys import (
     DEFAULT_HORIZONS,
     INTERVAL_BY_COST,
     INTERVAL_KEY,
+    MATCHED_JOBS,
     PUBLISHED_RECORD_KEY,
     Role,
     has_role,
     is_builtin_target,
+    is_default_interval,
     is_primary_key,
     list_keys,
+    read_interval_share,
 )
 from fedlocal.settings.named_clients import (
     CSV_TARGET,
@@ -62,14 +70,15 @@ from fedlocal.settings.overrides import (
 )
 from fedlocal.settings.protocol import record_changes_from_paper
 from fedlocal.settings.unused_settings import check_dotted_keys, find_unused_lr_and_step_settings
-from fedlocal.utils.files.run_layout import CHECKPOINT, ORIGIN, PREPARATION
+from fedlocal.utils.files.run_layout import CHECKPOINT, ORIGIN, PREPARATION, STATE, SUMMARY
 from fedlocal.utils.flat_config import flatten, is_non_cpu_device_setting, uses_differential_privacy
 from fedlocal.utils.machine.systems import quote_argument
 from fedlocal.utils.run_warnings import get_logger, silence_warnings
 
 log = get_logger(__name__)
 
-LENGTH_KEYS = ("rounds", "steps")
+# The keys that say where a run ends, or for which jobs a baseline does.
+END_KEYS = (*LENGTH_KEYS, "stop_at_steps", "goal", MATCHED_JOBS)
 _LENGTH_REFERENCE = re.compile(r"\$\{(rounds|steps)}")
 # An extended run keeps the rounds for which its noise was calibrated.
 _PRIVATE_ROUNDS = "privacy.rounds"
@@ -165,6 +174,61 @@ class StoredRun:
             for key in dict.fromkeys(changes)
             if key not in unread and not (is_kept and key == _PRIVATE_ROUNDS)
         ]
+
+    def count_shared_rounds(self, own: DictConfig, job: DictConfig) -> int:
+        """Return the run's rounds if a job that ends elsewhere would begin with them; else 0.
+
+        `own` is the configuration that the run's command gives. An unfinished run counts with all
+        the rounds that it may have.
+        """
+        # The noise of a private run depends on its length.
+        is_private = uses_differential_privacy(self.origin.config)
+        if is_private or not (self.folder / CHECKPOINT / STATE).is_file():
+            return 0
+        end = {
+            "round": self.final["rounds"],
+            "local_steps": own.steps if own.stop_at_steps else inf,
+        }
+        if (self.folder / SUMMARY).is_file():
+            end = read_stored("summary", self.folder / SUMMARY)
+        # A stated number of steps replaces the default number of rounds.
+        limits = {"local_steps": job.steps} if job.stop_at_steps else {}
+        if not (limits and OmegaConf.is_interpolation(job, "rounds")):
+            limits["round"] = select_value(job, "rounds", 0)
+        before, goal = select_value(own, "goal", {}), select_value(job, "goal", {})
+        changed = {key for key in goal if goal[key] != before.get(key)}
+        if is_farther_target(before, goal):
+            changed.discard("target")
+        if 0 < (before["patience"] or 0) <= (goal["patience"] or 0):
+            changed.discard("patience")
+        has_goal = goal["target"] is not None or goal["patience"] is not None
+        is_exact = (
+            not (changed or end.get("divergence"))
+            and all(end[key] <= limit for key, limit in limits.items())
+            and _describe_interval(own, has_goal) == _describe_interval(job, has_goal)
+            # Every run evaluates its last round, which a longer one might not.
+            and end["round"] % (self.final[INTERVAL_KEY] or 1) == 0
+        )
+        return end["round"] if is_exact else 0
+
+
+def is_farther_target(before: Mapping[str, Any], goal: Mapping[str, Any]) -> bool:
+    """Return whether a run reaches the target of `goal` no sooner than that of `before`."""
+    metric = str(goal["metric"] or "test_accuracy")
+    rises = {"max": True, "min": False}.get(goal["mode"], infer_higher_is_better(metric))
+    rises = True if metric in COST_FIELDS else rises
+    if None in (rises, before["target"], goal["target"]):
+        return False
+    return goal["target"] > before["target"] if rises else goal["target"] < before["target"]
+
+
+def _describe_interval(cfg: DictConfig, has_goal: bool) -> object:
+    """Return a value that is equal for two lengths of a job if their evaluations are."""
+    written = str(flatten_unresolved(cfg)[INTERVAL_KEY])
+    if has_goal and is_default_interval(written):
+        return None
+    rounds = select_value(cfg, "rounds", 0) * read_interval_share(written)
+    return rounds if INTERVAL_BY_COST in written else select_value(cfg, INTERVAL_KEY)
 
 
 def select_fixed_keys(keys: Sequence[str]) -> list[str]:

@@ -4,7 +4,7 @@ A command writes it before the first job. Launching, reuse, tuning and reports a
 """
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -12,12 +12,15 @@ from typing import Any
 from fedlocal.migrations import FORMAT, read_stored
 from fedlocal.migrations.sweeps import derive_plan
 from fedlocal.report.choices import Choice, Criterion, Trial
+from fedlocal.settings.overrides import is_under_any_key, override_key
+from fedlocal.settings.per_strategy import get_setting_key, parse_strategy_setting
 from fedlocal.utils.files.reading import wrap_parse_errors
 from fedlocal.utils.files.run_layout import PLAN, TUNING
 from fedlocal.utils.files.writing import write_atomically
 
 # The keys with which a command states how long its runs are.
 LENGTH_KEYS = ("rounds", "steps")
+_STATED_ENDS = (*LENGTH_KEYS, "stop_at_steps", "goal")
 
 
 @dataclass
@@ -32,6 +35,13 @@ class Block:
     values: dict[str, list[str | None]]
     inherited: list[str] = field(default_factory=list)
 
+    def format_command(self) -> list[str]:
+        """Return the overrides of the grid, without the jobs that leave a key unstated."""
+        stated = {key: [*filter(None, texts)] for key, texts in self.values.items()}
+        return [
+            f"{key}={','.join(x)}" for key, x in stated.items() if x and key not in self.inherited
+        ]
+
 
 @dataclass
 class PlannedJob:
@@ -41,11 +51,28 @@ class PlannedJob:
         overrides: Its overrides.
         spellings: The forms in which the grids list it, each without what a resume may change.
         defaults: For the swept keys that it leaves to the user's own function, their defaults.
+        continues: The overrides that ended the shorter run which it extends, if any.
     """
 
     overrides: list[str]
     spellings: list[list[str]] = field(default_factory=list)
     defaults: dict[str, Any] = field(default_factory=dict)
+    continues: list[str] | None = None
+
+    def is_served_by(self, overrides: Sequence[str], is_finished: bool) -> bool:
+        """Return whether a run ends where this job does; `resume=DIR/0` may have moved that."""
+        forms = [self.overrides]
+        if self.continues is not None and not is_finished:
+            forms.append(self.continues)
+        # A run stores the values of references, and its own settings of `per_strategy` twice.
+        given = self.overrides
+        unknown = {get_setting_key(x) for x in given if "${" in x or parse_strategy_setting(x)}
+
+        def select_ends(job: Sequence[str]) -> set[str]:
+            ends = (one for one in job if is_under_any_key(override_key(one), _STATED_ENDS))
+            return {one.lstrip("+") for one in ends if override_key(one) not in unknown}
+
+        return not given or select_ends(overrides) in map(select_ends, forms)
 
 
 @dataclass
@@ -85,6 +112,11 @@ class Cell:
     def tuning_runs(self) -> list[int]:
         """The numbers of the jobs that decide."""
         return sorted({number for one in self.candidates for number in one.tuning_runs})
+
+    def select(self, choice: Choice | None) -> None:
+        """Take a choice among the candidates, and the final runs of the winner."""
+        winner = choice and self.candidates[choice.trials.index(choice.best)]
+        self.choice, self.final_runs = choice, winner.final_runs if winner else []
 
 
 @dataclass
@@ -134,6 +166,15 @@ class Plan:
     kept: list[int] = field(default_factory=list)
     command: list[str] | None = None
 
+    def replace_cells(self, cells: list[Cell]) -> None:
+        """Take the cells of the blocks. An earlier cell stays if all its final runs are kept."""
+        own = (one.final_runs for cell in cells for one in cell.candidates)
+        kept = {*self.kept}.difference(*own)
+        earlier = [one for one in self.cells if self.tuned and set() < {*one.final_runs} <= kept]
+        self.cells = [*earlier, *cells]
+        shown = [x for one in earlier for x in one.final_runs] if self.tuned else self.kept
+        self.kept = [number for number in dict.fromkeys(shown) if number in kept]
+
 
 def format_length(overrides: Iterable[str]) -> str:
     """Return the length that a job states.
@@ -145,11 +186,14 @@ def format_length(overrides: Iterable[str]) -> str:
     return " ".join(f"{key}={stated[key]}" for key in LENGTH_KEYS if key in stated)
 
 
-def load_plan(sweep_folder: Path) -> Plan | None:
-    """Return the plan of a grid sweep with numbered jobs; None for any other folder."""
+def load_plan(sweep_folder: Path, is_grid: bool = False) -> Plan | None:
+    """Return the plan of a grid sweep with numbered jobs; None for any other folder.
+
+    With `is_grid`, every folder has one, since such a sweep is about to use its runs.
+    """
     path = sweep_folder / PLAN
     with wrap_parse_errors(path, "the plan of a sweep", "restore it, or remove it and resume"):
-        stored = read_stored("plan", path) if path.is_file() else derive_plan(sweep_folder)
+        stored = read_stored("plan", path) if path.is_file() else derive_plan(sweep_folder, is_grid)
         if stored is None:
             return None
         parts = {

@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from fractions import Fraction
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,10 +21,12 @@ from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBase
 from fedlocal.settings.aliases import respell_files_and_overrides
 from fedlocal.settings.errors import explain_missing_multirun
 from fedlocal.settings.hydra_state import imitate_job
+from fedlocal.settings.known_keys import INTERVAL_KEY, shorten_interval
 from fedlocal.settings.merging import UNUSED_CHOICE, ConfigFile, locate_option_files, merge_files
 from fedlocal.settings.named_clients import CSV_TARGET, mark_data_derived_settings
 from fedlocal.settings.option_files import OptionFiles
 from fedlocal.settings.overrides import (
+    INTERVAL_OF_KEY,
     STORED_CONF_KEY,
     apply_override,
     convert_clock_units,
@@ -112,6 +115,7 @@ def compose_run(overrides: Sequence[str], missing: list[str] | None = None) -> D
     with collect_warnings() as collected:
         draft, dropped = _compose_settings(overrides, files, missing)
         cfg = draft.cfg
+        _take_earlier_interval(cfg, overrides, files)
         record_paper_comparison(cfg, lambda given: _compose_settings(given, files, None)[0].cfg)
         for warning in _list_warnings(draft, files, overrides):
             log_warning_once(log, warning)
@@ -125,6 +129,18 @@ def compose_run(overrides: Sequence[str], missing: list[str] | None = None) -> D
         # Reports read this entry from the run's folder.
         cfg.hydra.runtime.dropped_keys = dropped
     return cfg
+
+
+def _take_earlier_interval(cfg: DictConfig, overrides: Sequence[str], files: OptionFiles) -> None:
+    """Let a job evaluate as often as the shorter ones that its sweep had first."""
+    length = select_value(cfg, INTERVAL_OF_KEY)
+    formula = "" if length is None else str(flatten_unresolved(cfg).get(INTERVAL_KEY))
+    if "${rounds}" in formula and INTERVAL_KEY not in map(override_key, overrides):
+        others = [one for one in overrides if override_key(one) not in ("rounds", "steps")]
+        shorter, _ = _compose_settings([*others, *length.split()], files, [])
+        rounds = select_value(shorter.cfg, "rounds"), select_value(cfg, "rounds")
+        if all(type(one) is int and one > 0 for one in rounds):
+            cfg.evaluate.every = shorten_interval(formula, Fraction(*rounds))
 
 
 def compose_sweep(overrides: Sequence[str]) -> tuple[DictConfig, list[str]]:

@@ -7,6 +7,7 @@ the same at a resume, belongs to the method in a report, and may differ in a sta
 import re
 from collections.abc import Mapping
 from enum import Flag, auto
+from fractions import Fraction
 from functools import cache
 from importlib.resources import files
 from pathlib import Path
@@ -124,6 +125,23 @@ def read_top_level_names() -> tuple[tuple[str, ...], tuple[str, ...]]:
 def is_default_interval(written: object) -> bool:
     """Return whether the unresolved `evaluate.every` is a default, which a goal replaces."""
     return "default_interval" in str(written)
+
+
+def shorten_interval(formula: str, share: Fraction) -> str:
+    """Return a default `evaluate.every` as it is for a share of a run's rounds.
+
+    >>> formula = shorten_interval("${default_interval:${rounds},100}", Fraction(1, 2))
+    >>> formula, read_interval_share(formula)
+    ('${default_interval:${ceil_div:${mul:${rounds},1},2},100}', Fraction(1, 2))
+    """
+    shorter = f"${{ceil_div:${{mul:${{rounds}},{share.numerator}}},{share.denominator}}}"
+    return formula.replace("${rounds}", shorter)
+
+
+def read_interval_share(formula: str) -> Fraction:
+    """Return the share of a run's rounds for which its default `evaluate.every` is meant."""
+    found = re.search(r"\$\{ceil_div:\$\{mul:\$\{rounds},(\d+)},(\d+)}", formula)
+    return Fraction(int(found[1]), int(found[2])) if found else Fraction(1)
 
 
 def is_builtin_target(target: object) -> bool:

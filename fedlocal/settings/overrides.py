@@ -30,6 +30,10 @@ SEARCH_PATH = "hydra.searchpath"
 STORED_CONF_KEY = "hydra.stored_conf"
 STORED_RUN_KEY = "hydra.stored_run"
 PLACE_KEYS = (SEARCH_PATH, STORED_CONF_KEY, STORED_RUN_KEY)
+# The keys that make a command write into one folder.
+FOLDER_KEYS = ("hydra.sweep.dir", "hydra.run.dir", "hydra.mode")
+# The length, such as "steps=60", whose default interval of evaluations a longer job takes.
+INTERVAL_OF_KEY = "hydra.interval_of"
 # It applies to one command, so no run stores it.
 STRICT_KEY = "checkpoint.strict"
 # Settings whose values are names or paths, for every option of their group.

@@ -62,8 +62,8 @@ def parse_strategy_setting(override: str) -> StrategySetting | None:
 
 
 def get_setting_key(override: str) -> str:
-    """Return the key that an override sets, also if it does so for one strategy."""
-    setting = parse_strategy_setting(override)
+    """Return the key that an override sets, also for one strategy; it may lack its value."""
+    setting = parse_strategy_setting(override if "=" in override else f"{override}=")
     return to_stored_spelling(setting.key if setting else override_key(override))
 
 

@@ -94,7 +94,9 @@ def test_every_job_and_resume_has_the_split_of_a_plain_script(way, sweep, run, h
     said += run("resume=sweep/1 rounds=2")
     said += run("resume=sweep rounds=3")
     starts = read_sets(here / "sweep/0") + read_sets(here / "sweep/1")
-    assert starts == [split_plainly(here / "mine.py")] * 5
+    assert len(starts) == 4
+    starts += [one for job in here.glob("sweep/[2-9]") for one in read_sets(job)]
+    assert starts == [split_plainly(here / "mine.py")] * 7
     assert starts[0]["train"].isdisjoint(starts[0]["test"])
     assert DIFFERENT not in said
 
@@ -240,7 +242,9 @@ def test_a_job_with_other_data_is_refused_before_it_trains(more, run, cli, here)
     assert DIFFERENT not in run(*sweep, more, "rounds=1 seed=0")
     refused = cli(*" ".join([*sweep, more, "rounds=1 seed=1"]).split())
     assert refused.code == 2 and DIFFERENT in refused.err and "Traceback" not in refused.err
-    assert DIFFERENT in run(*sweep, more, "rounds=1 seed=2 accept=[other_data]")
+    accepted = cli(*" ".join([*sweep, more, "rounds=1 seed=2 accept=[other_data]"]).split())
+    # The sweep also checks the data of its first run.
+    assert DIFFERENT in accepted.out + accepted.err and (here / "sweep/1/summary.json").exists()
     assert "cannot be rebuilt" in cli("resume=sweep/0", "rounds=2").err
 
 

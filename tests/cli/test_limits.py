@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from fedlocal.cli.sweeps.keys import MAX_GRID_POINTS, MAX_JOBS
+from fedlocal.cli.sweeps.values import MAX_GRID_POINTS, MAX_JOBS
 from fedlocal.data.tables.files.layout import MAX_COLUMNS
 from fedlocal.settings.overrides import MAX_ALIASED, MAX_DEPTH
 from tests.support import forks

@@ -106,10 +106,11 @@ def test_a_run_keeps_the_settings_of_a_recipe_that_has_changed(here, cli, name):
 def test_a_started_job_keeps_its_recipe_and_a_new_job_gets_the_present_one(here, cli):
     ends = copy("5e9bdec/extended_recipes", here)
     stored_extended_recipes.write_inputs(here)
-    assert cli("resume=sweep", "rounds=3").code == 0
-    assert_ends_at("sweep/0", ends["sweep/0"])
+    assert cli("resume=sweep").code == 0
     assert load_origin(here / "sweep/1").config["dataset"]["normalize"] == "standard"
     assert len(build_report(read_all_runs([here / "sweep"])[0], ReportOptions()).groups) == 2
+    assert cli("resume=sweep/0", "rounds=3").code == 0
+    assert_ends_at("sweep/0", ends["sweep/0"])
 
 
 @pytest.mark.parametrize("name", stored_own_names.RUNS)
@@ -150,7 +151,7 @@ def test_nodes_get_the_stored_split(here):
 
 def test_a_sweep_continues_with_its_variable_renamed(here, cli):
     ends = copy("8fb1f4b/own_names", here)
-    assert cli("resume=sweep", "rounds=3").code == 0
+    assert cli("resume=sweep", "rounds=3", "without.rounds=1").code == 0
     for job in ("sweep/0", "sweep/1"):
         assert_ends_at(job, ends[job])
     groups = build_report(read_all_runs([here / "sweep"])[0], ReportOptions()).groups

@@ -13,7 +13,7 @@ import fedlocal
 from fedlocal import read_rows
 from fedlocal.flower.deploy.machine_settings import load_node_settings
 from fedlocal.jobs.provenance import load_origin
-from fedlocal.report.choices import load_tuning_record
+from fedlocal.report.plan import load_plan
 from tests.released.stored import end_of
 from tests.released.stored_studies import ROUNDS, SIMULATE, SITE_EPSILON, SITE_RUN
 from tests.support.flower.ruled_lab import RuledLab, write_budget
@@ -47,7 +47,7 @@ def test_a_grown_sweep_is_reused_and_grows_further(cli):
     assert cli("resume=grown").code == 0 and sorted(Path("grown").glob("[0-9]")) == jobs
     assert cli("resume=grown", "seed=0,1,2").code == 0
     assert [(job / "summary.json").read_bytes() for job in jobs] == before
-    (cell,) = load_tuning_record(Path("grown")).cells
+    (cell,) = load_plan(Path("grown")).cells
     assert (cell.tuning_runs, cell.final_runs) == ([0, 1, 3], [4, 5, 6])
     assert list_evaluated(read_rows(Path("grown/6"))) == EVERY_ROUND
     with open("grown/summary.csv", newline="") as table:

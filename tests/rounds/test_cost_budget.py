@@ -131,15 +131,16 @@ def test_a_report_ranks_only_the_runs_near_their_budget(cli, here):
 
 
 @pytest.mark.extended
-def test_stacked_runs_end_in_their_own_rounds_and_resume(cli, here, summary):
+def test_stacked_runs_end_in_their_own_rounds_of_a_larger_budget(cli, here, summary):
     sweep = "-m", "hydra/launcher=stacked", "hydra.sweep.dir=sweep"
     outcome = cli(*sweep, *TIMED, "clock.seconds_per_step=0.01,0.04", "goal.target=0.4")
     assert outcome.code == 0 and "one by one" not in outcome.out + outcome.err
     outcome = cli("resume=sweep", "goal.target=1")
     assert outcome.code == 0, outcome.err
-    fast, slow = (read_rows(here / "sweep" / name) for name in "01")
-    assert [row["round"] for row in fast if row["train_loss"]] == [2, 5]
-    assert [row["round"] for row in slow if row["train_loss"]] == [1, 2]
+    # Both had ended between two evaluations, so their jobs start again.
+    fast, slow = (read_rows(here / "sweep" / name) for name in "23")
+    assert [row["round"] for row in fast if row["train_loss"]] == [5]
+    assert [row["round"] for row in slow if row["train_loss"]] == [2]
     assert fast[-1]["train_loss"] == pytest.approx(summary(*TIMED, "goal.target=1")["train_loss"])
 
 

@@ -1,298 +1,270 @@
-"""Decide which jobs of a grid have to run, and assign their folders.
+"""Give each job of a plan its folder: that of its stored run, of one that it extends, or a new one.
 
-Jobs that differ only in a setting that they do not read run once. In a folder that already has
-runs, each job reuses the folder of the run with its settings, and a new job gets a free number.
+A folder serves only jobs with its settings and its length. A longer job continues a stored run
+in its folder, and the shorter job gets a copy.
 """
 
-import time
+import shutil
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
-from copy import deepcopy
-from functools import cache
+from collections.abc import Collection, Iterator, Sequence
 from itertools import count
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from hydra.plugins.launcher import Launcher
-from omegaconf import OmegaConf
-
-from fedlocal.cli.failures import read_failed_jobs
-from fedlocal.cli.sweeps.sweep import Composer, Overrides, Sweep
-from fedlocal.jobs.job_names import VARYING_KEY
-from fedlocal.jobs.provenance import has_rounds, list_differences
-from fedlocal.jobs.stored_settings import (
-    StoredRun,
-    locate_stored_run,
-    read_stated_settings,
-    resolve_settings,
-    select_fixed_keys,
-    select_fixed_overrides,
-)
+from fedlocal.cli.sweeps.keys import find_duplicate_jobs
+from fedlocal.cli.sweeps.matching import JobMatcher, Spelling, is_end
+from fedlocal.cli.sweeps.sweep import Overrides, Sweep, list_edited_files
+from fedlocal.jobs.provenance import list_differences
+from fedlocal.jobs.stored_settings import StoredRun, read_stated_settings
+from fedlocal.report.plan import LENGTH_KEYS, Plan, PlannedJob, format_length
 from fedlocal.runs.record.record import join_differences
-from fedlocal.settings.compose import read_composed_config
-from fedlocal.settings.known_keys import MATCHED_JOBS, read_top_level_names
+from fedlocal.settings.known_keys import Role, has_role
 from fedlocal.settings.merging import locate_option_files
-from fedlocal.settings.overrides import drop_transient_overrides, list_overrides, override_key
-from fedlocal.settings.unused_settings import (
-    INDIRECT_TOP_LEVEL_KEYS,
-    find_unused_lr_and_step_settings,
-)
-from fedlocal.utils.files.run_layout import ERROR, ORIGIN, SUMMARY, SWEEP
-from fedlocal.utils.files.writing import write_atomically
-from fedlocal.utils.text import is_number
+from fedlocal.settings.overrides import override_key, select_value
+from fedlocal.utils.files.folder_lock import is_folder_locked
+from fedlocal.utils.files.run_layout import ORIGIN, SUMMARY, TRACKER_FILES
+from fedlocal.utils.files.writing import DRAFT_PREFIX, delete_file, delete_folder
 
-# Beginning of the override that gives a job its folder.
-SUBDIR_PREFIX = "hydra.sweep.subdir="
-# Settings that decide which keys a strategy reads.
-STRATEGY_KEYS = ("strategy", "period", "rate", "rounds", "experiment")
+# A later length keeps the evaluations of an earlier one up to this many rounds, or times as many.
+# Beyond that, they would cost more than the shorter runs save.
+_FEW_ROUNDS, _MAX_GROWTH = 100, 5
 
 
-class Plan(NamedTuple):
-    """The jobs that a sweep launches.
+class Work(NamedTuple):
+    """What some jobs need.
 
     Attributes:
+        numbers: The folder of each job. Jobs with the same settings share one.
         checks: One finished job for each dataset of the finished jobs, which checks these data.
-        jobs: The overrides of the jobs that have work to do.
-        size: The number of all jobs, with the finished ones.
-        lines: Messages for the user about duplicate jobs and existing runs.
-        others: The folder's runs that no job asks for.
-        folders: The number of each job's folder, by its overrides; empty if the user names them.
+        pending: The jobs that have work to do.
+        lines: Messages for the user.
     """
 
-    checks: list[Overrides]
-    jobs: list[Overrides]
-    size: int
+    numbers: list[int]
+    checks: list[int]
+    pending: list[int]
     lines: list[str]
-    others: Sequence[StoredRun]
-    folders: Mapping[tuple[str, ...], int]
 
 
-class _Match(NamedTuple):
-    """A job's stored run.
+class JobFolders:
+    """Looks up and records the folders in `Plan.jobs`.
+
+    A job that the plan has listed before is found by its spelling, without composing it.
 
     Attributes:
-        run: The run.
-        added: The override with which the job reads the run's files, if it resumes it.
-        is_same: Whether the job changes nothing, not even the length.
+        matcher: Compares all other jobs.
+        changed: The jobs that this command has added or changed.
+        extended: The folders that it has given to longer jobs.
     """
 
-    run: StoredRun
-    added: list[str]
-    is_same: bool
+    def __init__(self, sweep: Sweep, plan: Plan) -> None:
+        self._sweep, self._plan = sweep, plan
+        self.changed, self.extended = set[int](), set[int]()
+        self._had_jobs = bool(plan.jobs)
+        # The jobs of a first grid differ, unless some leave a key unstated.
+        values = (texts for block in plan.blocks for texts in block.values.values())
+        self._are_new = not (plan.jobs or plan.blocks[1:] or any(None in one for one in values))
+        # The jobs that read the present option files, although their folders have a run.
+        self._typed = set[int]()
+        self._read_folders()
 
-
-def assign_job_folders(
-    jobs: Sequence[Overrides], sweep: Sweep, taken: Collection[int] = ()
-) -> Plan:
-    """Drop duplicate and finished jobs, and give each other one its folder or a free number.
-
-    The `taken` numbers belong to other jobs, even if these have not started.
-
-    Raises:
-        ConfigError: The code of a job's run has changed.
-    """
-    if not has_numbered_folders(sweep):
-        # Folders that the user names stay as they are named.
-        sweep.resolve_stale_runs(sorted({one.parent for one in sweep.folder.glob(f"*/{ORIGIN}")}))
-        return Plan([], [*jobs], len(jobs), [], [], {})
-    runs = dict[int, StoredRun]()
-    names = (path.parent.name for path in sweep.folder.glob(f"*/{ORIGIN}"))
-    for number in sorted(int(name) for name in names if name.isdecimal()):
-        # Its job says what is damaged.
-        with suppress(ValueError):
-            runs[number] = StoredRun(Path(sweep.folder, str(number)), sweep.loader.places)
-    matches = _match_jobs(jobs, [*runs.values()], sweep)
-    duplicates, lines = _find_duplicate_jobs(jobs, {*matches}, sweep.compose_job)
-    stale = sweep.resolve_stale_runs([match.run.folder for match in matches.values()])
-    used = {*runs, *taken}
-    free = (number for number in count(len(jobs)) if number not in used)
-    numbers = dict[int, int]()
-    checks = dict[str, tuple[int, Overrides]]()
-    pending = list[tuple[int, Overrides]]()
-    for index, job in enumerate(jobs):
-        if (match := matches.get(index)) is None:
-            if index not in duplicates:
-                numbers[index] = next(free) if index in used else index
-                pending.append((numbers[index], job))
-            continue
-        folder, origin = match.run.folder, match.run.origin
-        numbers[index] = int(folder.name)
-        numbered = numbers[index], [*job, *match.added]
-        if match.is_same and (folder / SUMMARY).exists() and folder not in stale:
-            checks.setdefault(repr((origin.config["dataset"], origin.files)), numbered)
-        else:
-            pending.append(numbered)
-    size = len(jobs) - len(duplicates)
-    matched = {match.run for match in matches.values()}
-    others = [run for run in runs.values() if run not in matched]
-    if matched or runs.keys() - taken:
-        finished = sum((run.folder / SUMMARY).exists() for run in matched)
-        lines.append(f"{finished} of {size} runs are in {sweep.folder} already")
-        lines += _describe_edited_options(matches.values(), sweep)
-    launched: list[Overrides] = [
-        [*job, *[f"{SUBDIR_PREFIX}{number}"] * (number != position)]
-        for position, (number, job) in enumerate([*checks.values(), *pending])
-    ]
-    folders = {(*job,): numbers[duplicates.get(at, at)] for at, job in enumerate(jobs)}
-    return Plan(launched[: len(checks)], launched[len(checks) :], size, lines, others, folders)
-
-
-def has_numbered_folders(sweep: Sweep) -> bool:
-    """Return whether the folders of a sweep's jobs have their numbers as names."""
-    written: Any = OmegaConf.to_container(sweep.cfg.hydra.sweep)
-    return written["subdir"] == "${hydra.job.num}"
-
-
-def _match_jobs(
-    jobs: Sequence[Overrides], runs: Sequence[StoredRun], sweep: Sweep
-) -> dict[int, _Match]:
-    """Return the stored run of each job that has one, by the job's index.
-
-    A run of the same length precedes one that the job would extend, and a run of the same command
-    one whose settings were spelled differently.
-    """
-
-    @cache
-    def read_job(job: tuple[str, ...], num_clients: int) -> Any:
-        cfg = sweep.compose_job(job)
-        return cfg and (read_composed_config(cfg, cfg.hydra), resolve_settings(cfg, num_clients))
-
-    @cache
-    def compare(index: int, run: StoredRun, is_same_command: bool) -> _Match | None:
-        job = drop_transient_overrides(jobs[index])
-        has_failed = (run.folder / ERROR).exists()
-        added = [locate_stored_run(run.folder)] * (sweep.is_resumed and is_same_command)
-        added *= not has_failed
-        if added and {*job} == {*run.origin.overrides}:
-            return _Match(run, added, is_same=True)
-        if is_same_command and not has_rounds(run.folder):
-            # The job starts again, also after a repair of its files.
-            return _Match(run, added, is_same={*job} == {*run.origin.overrides})
-        if (described := read_job((*job, *added), run.final["K"])) is None:
-            # The job reports its error.
-            return _Match(run, added, is_same=False) if is_same_command else None
-        changes = run.list_changes(*described)
-        return None if select_fixed_keys(changes) else _Match(run, added, not changes)
-
-    by_command = dict[frozenset[str], list[StoredRun]]()
-    for run in reversed(runs):
-        by_command.setdefault(select_fixed_overrides(run.origin.overrides), []).append(run)
-    matches = dict[int, _Match]()
-    unused = dict.fromkeys(runs)
-    for needs_same, is_same_command in (True, True), (True, False), (False, True), (False, False):
-        by_seed = dict[int, list[StoredRun]]()
-        for run in unused:
-            by_seed.setdefault(run.final["seed"], []).append(run)
-        for index, job in enumerate(jobs):
-            if index in matches or not unused:
+    def _read_folders(self) -> None:
+        self.matcher = JobMatcher(self._sweep, self._plan)
+        self._by_spelling = dict[Spelling, int]()
+        for number, job in [*self._plan.jobs.items()]:
+            if (run := self.matcher.runs.get(number)) is None:
+                # The files that gave its defaults and its other spellings may have changed.
+                had_defaults, job.defaults, job.spellings = job.defaults, {}, job.spellings[:1]
+                if had_defaults:
+                    self.matcher.describe_stored(number)
+            elif not job.is_served_by(run.origin.overrides, self.matcher.is_finished(number)):
+                del self._plan.jobs[number]
                 continue
-            if is_same_command:
-                candidates = by_command.get(select_fixed_overrides(job), [])
+            self._by_spelling |= dict.fromkeys(map(frozenset, job.spellings), number)
+
+    def get(self, job: Overrides) -> int | None:
+        """Return the folder of a job that the plan has listed before."""
+        return self._by_spelling.get(self.matcher.spell(job))
+
+    def find(self, job: Overrides, is_typed: bool = False) -> int | None:
+        """Return the folder of the job with the same settings; see `JobMatcher.describe`."""
+        if (known := self.get(job)) is not None:
+            if not (is_typed and self.matcher.list_changes(job, known, is_typed)):
+                return known
+            # An option file has changed.
+            del self._by_spelling[spelling := self.matcher.spell(job)]
+            self._plan.jobs[known].spellings.remove(sorted(spelling))
+        for number in () if self._are_new else self.matcher.list_similar(job):
+            if not self.matcher.list_changes(job, number, is_typed):
+                return self._record(job, number)
+        return None
+
+    def assign(self, jobs: Sequence[Overrides], typed: Collection[Overrides]) -> Work:
+        """Give all jobs a folder; those in `typed` come from a full command.
+
+        Raises:
+            ConfigError: The code of a job's run has changed.
+        """
+        listed = {at for at, job in enumerate(jobs) if self.get(job) is not None}
+        duplicates, lines = find_duplicate_jobs(jobs, listed, self._sweep.compose_job)
+        distinct = [(at, job) for at, job in enumerate(jobs) if at not in duplicates]
+        stale = self.resolve_stale_runs({self.find(job, job in typed) for _, job in distinct})
+        # A job that has left nothing but its error gives its number back.
+        files = (path for path in self._sweep.folder.glob("*/*") if path.name in (ORIGIN, SUMMARY))
+        folders = (path.parent.name for path in files)
+        used = {*self._plan.jobs, *(int(name) for name in folders if name.isdecimal())}
+        free = (
+            x for x in count(len(jobs)) if x not in used and not self.matcher.locate(x).exists()
+        )
+        for at, job in distinct:
+            # An earlier one of the new jobs may have its settings.
+            if self.get(job) is not None or self.find(job, job in typed) is not None:
+                continue
+            if (number := self._find_shorter_run(job, job in typed)) is None:
+                number = next(free) if at in used else at
+                self._plan.jobs[number] = PlannedJob([*job])
+                self.matcher.add(number)
             else:
-                described = read_job((*job,), runs[0].final["K"])
-                candidates = by_seed.get(described[1]["seed"], []) if described else []
-            found = (compare(index, run, is_same_command) for run in candidates if run in unused)
-            if match := next((one for one in found if one and one.is_same >= needs_same), None):
-                matches[index] = match
-                del unused[match.run]
-    return matches
+                self._move_to_copy(number, copy := next(free), job)
+                stale += [copy] * (number in stale)
+                used.add(copy)
+            used.add(self._record(job, number))
+            self.changed.add(number)
+        numbers = list[int]()
+        for at, job in enumerate(jobs):
+            original = self.matcher.spell(jobs[duplicates.get(at, at)])
+            numbers.append(self._record(job, self._by_spelling[original]))
+        for number, job in dict(zip(numbers, jobs, strict=True)).items():
+            self._update_job(number, job, job in typed)
+        return self._list_work(numbers, stale, lines)
+
+    def resolve_stale_runs(self, numbers: Collection[int | None]) -> list[int]:
+        """Apply the user's choice to the runs of edited code, and return their numbers."""
+        folders = [run.folder for number, run in self.matcher.runs.items() if number in numbers]
+        stale = [int(folder.name) for folder in self._sweep.resolve_stale_runs(folders)]
+        if stale and self._sweep.reruns_stale:
+            self._read_folders()
+        return stale
+
+    def list_overrides(self, number: int) -> list[str]:
+        """Return the overrides with which the job of a folder is launched."""
+        stored = None if number in self._typed else number
+        return self.matcher.complete(self._plan.jobs[number].overrides, stored)
+
+    def _record(self, job: Overrides, number: int) -> int:
+        if (spelling := self.matcher.spell(job)) not in self._by_spelling:
+            self._by_spelling[spelling] = number
+            self._plan.jobs[number].spellings.append(sorted(spelling))
+        return number
+
+    def _find_shorter_run(self, job: Overrides, is_typed: bool) -> int | None:
+        """Return the longest run with which a job would begin, to the last bit."""
+        matcher, rounds = self.matcher, dict[int, int]()
+        for number in {*matcher.list_similar(job)} & matcher.runs.keys() if matcher.runs else ():
+            run, new = matcher.runs[number], matcher.describe(job, number, is_typed)
+            if not (new and (old := matcher.describe_stored(number))):
+                continue
+            # A run that an edited option file has replaced serves no further job.
+            is_usable = self._plan.jobs[number].spellings or is_typed or number in self._plan.kept
+            is_stale = self._sweep.cfg.checkpoint.strict and list_edited_files(run.folder)
+            if not is_usable or is_stale or number in self.extended or is_folder_locked(run.folder):
+                continue
+            if all(map(is_end, matcher.list_changes(job, number, is_typed))):
+                rounds[number] = run.count_shared_rounds(old.job.cfg, new.job.cfg)
+        return max(filter(rounds.get, sorted(rounds)), key=rounds.__getitem__, default=None)
+
+    def _move_to_copy(self, number: int, copy: int, longer: Overrides) -> None:
+        """Give a run's job a copy of its folder, and the folder to a longer job."""
+        plan, folder, job = self._plan, self.matcher.locate(number), self._plan.jobs[number]
+        delete_folder(draft := folder.with_name(f"{DRAFT_PREFIX}{copy}"))
+        # The trackers' runs continue with the folder.
+        shutil.copytree(folder, draft, ignore=shutil.ignore_patterns(*TRACKER_FILES))
+        draft.rename(self.matcher.locate(copy))
+        # Until the plan is saved, the shorter job would finish again from its checkpoint.
+        delete_file(folder / SUMMARY)
+        overrides = [*(one for one in job.overrides if not is_end(one)), *filter(is_end, longer)]
+        ends = [*filter(is_end, job.overrides)]
+        plan.jobs[copy], plan.jobs[number] = job, PlannedJob(overrides, [], {**job.defaults}, ends)
+        plan.kept = [copy if one == number else one for one in plan.kept]
+        self._by_spelling |= dict.fromkeys(map(frozenset, job.spellings), copy)
+        self.matcher.add(copy)
+        self.extended.add(number)
+
+    def _update_job(self, number: int, job: Overrides, is_typed: bool) -> None:
+        """Give the job of a folder the latest values of the keys that may change."""
+        planned, counts = self._plan.jobs[number], self.matcher.counts
+        spell = self.matcher.spell_family
+        if is_typed and spell(job) == spell(planned.overrides):
+            self._typed.add(number)
+        free = [one for one in job if not counts(one)]
+        if {*free} != {one for one in planned.overrides if not counts(one)}:
+            planned.overrides = [*filter(counts, planned.overrides), *free]
+            self.changed.add(number)
+
+    def _list_work(self, numbers: list[int], stale: list[int], lines: list[str]) -> Work:
+        checks, pending, kinds = dict[str, int](), list[int](), Counter[str]()
+        for number in dict.fromkeys(numbers):
+            run, is_finished = self.matcher.runs.get(number), self.matcher.is_finished(number)
+            if run and is_finished and number not in self.changed and number not in stale:
+                checks.setdefault(repr((run.origin.config["dataset"], run.origin.files)), number)
+            else:
+                pending.append(number)
+            started = "extends" if number in self.extended else "continues" if run else "adds"
+            kinds["reuses" if is_finished else started] += 1
+        if self._had_jobs:
+            counts = "adds {adds}, reuses {reuses} and extends {extends}".format_map(kinds)
+            more = f", and continues {kinds['continues']}" * bool(kinds["continues"])
+            there = f"{kinds['reuses']} of {kinds.total()} runs are in {self._sweep.folder} already"
+            lines = [*lines, f"{there}; this command {counts}{more}"]
+            lines += self._describe_edited_options({*numbers} - self._typed)
+        return Work(numbers, [*checks.values()], pending, lines)
+
+    def _describe_edited_options(self, numbers: Collection[int]) -> Iterator[str]:
+        """Yield a message on each config file that has changed since one of the runs read it."""
+        files = locate_option_files(places := self._sweep.loader.places)
+        edited = dict[str, StoredRun]()
+        for run in filter(None, map(self.matcher.runs.get, sorted(numbers))):
+            options = run.origin.options.items()
+            edited |= {f"{x}.yaml": run for x, text in options if files.read_own(x) != text}
+        for path, run in edited.items():
+            present = read_stated_settings(run.origin.overrides, places, run.final["K"])
+            if present and (changes := list_differences(run.stated, present)):
+                yield (
+                    f"{path} has changed ({join_differences(changes)}): jobs that have started keep"
+                    " their settings, and the others read the present file. To run all jobs with"
+                    f" it, give the whole command with hydra.sweep.dir={self._sweep.folder}; or"
+                    " undo the edit"
+                )
 
 
-def _describe_edited_options(matches: Collection[_Match], sweep: Sweep) -> Iterator[str]:
-    """Yield a message on each config file that has changed since one of the runs read it."""
-    files = locate_option_files(sweep.loader.places)
-    edited = dict[str, StoredRun]()
-    for run in (match.run for match in matches if match.added):
-        options = run.origin.options.items()
-        edited |= {f"{path}.yaml": run for path, text in options if files.read_own(path) != text}
-    for path, run in edited.items():
-        present = read_stated_settings(run.origin.overrides, sweep.loader.places, run.final["K"])
-        if present and (changes := list_differences(run.stated, present)):
-            yield (
-                f"{path} has changed ({join_differences(changes)}): jobs that have started keep"
-                " their settings, and the others read the present file. To run all jobs with it,"
-                f" give the whole command with hydra.sweep.dir={sweep.folder}; or undo the edit"
-            )
+def choose_intervals(sweep: Sweep, plan: Plan, jobs: Sequence[Overrides]) -> None:
+    """Give each new length the evaluations of the longest earlier one that it may extend."""
 
+    def select_others(job: Overrides) -> Spelling:
+        keys = {one: override_key(one) for one in job if not is_end(one)}
+        ignored = "seed", "device"
+        return frozenset(
+            x for x, key in keys.items() if not (key in ignored or has_role(key, Role.FREE))
+        )
 
-def _find_duplicate_jobs(
-    jobs: Sequence[Overrides], stored: set[int], compose: Composer
-) -> tuple[dict[int, int], list[str]]:
-    """Map the index of each job that differs only in unread keys to its original; add messages.
+    def count_rounds(job: Overrides, length: str) -> int:
+        others = [one for one in job if override_key(one) not in LENGTH_KEYS]
+        cfg = sweep.compose_job([*others, *length.split()])
+        return rounds if cfg and type(rounds := select_value(cfg, "rounds")) is int else 0
 
-    The jobs with the indices `stored` have a run, and are never duplicates.
-    """
-    counts = Counter(map(override_key, {one for job in jobs for one in job}))
-    swept = [key for key in INDIRECT_TOP_LEVEL_KEYS if counts[key] > 1]
-    unread_by_form = dict[tuple[str, ...], list[str]]()
-    reads_all = dict[str, bool]()
-    first_jobs = dict[frozenset[str], int]()
-    duplicates = dict[int, int]()
-    lines = list[str]()
-
-    def list_unread_keys(job: Overrides) -> list[str]:
-        if (form := tuple(map(strip_numeric_value, job))) not in unread_by_form:
-            unread = find_unused_lr_and_step_settings(cfg) if (cfg := compose(job)) else ()
-            unread_by_form[form] = [key for key in unread if key in swept]
-        return unread_by_form[form]
-
-    for at in sorted(range(len(jobs)), key=lambda at: at not in stored) if swept else ():
-        job = jobs[at]
-        strategy = " ".join(x for x in job if override_key(x).split(".")[0] in STRATEGY_KEYS)
-        if strategy not in reads_all:
-            reads_all[strategy] = not list_unread_keys(job)
-        # Any other setting may refer to the key.
-        keys = [] if reads_all[strategy] else list_unread_keys(job)
-        rest = frozenset(one for one in job if override_key(one) not in keys)
-        if keys and first_jobs.setdefault(rest, at) != at and at not in stored:
-            duplicates[at] = first_jobs[rest]
-            unread = f"{strategy or 'the method'} does not read {' and '.join(keys)}"
-            lines.append(f"{unread}: one run is used for all values")
-    return duplicates, [*dict.fromkeys(lines)]
-
-
-@cache
-def strip_numeric_value(override: str) -> str:
-    """Return only the key of a numeric override, as "lr" for "lr=0.1"; others unchanged.
-
-    A number cannot change which keys a job has or reads, unless it names an option of a group.
-    """
-    key, _, value = override.partition("=")
-    is_option = override_key(key) in read_top_level_names()[1]
-    return key if is_number(value) and not is_option else override
-
-
-def launch_plan(sweep: Sweep, launcher: Launcher, plan: Plan, grid: Sequence[Overrides]) -> None:
-    """Run the jobs of a plan, named by the keys in which the jobs of `grid` differ."""
-    record = sweep.folder / SWEEP
-    earlier = record.read_bytes() if record.is_file() else None
-    started = _read_origin_times(sweep.folder)
-    failed_before = len(read_failed_jobs(sweep.folder))
-
-    # Save the configuration for `resume=`, and the keys by which the jobs are named.
-    stored = deepcopy(sweep.cfg)
-    stored.hydra.overrides.task = drop_transient_overrides(list_overrides(sweep.cfg))
-    stored.checkpoint.strict = True
-    counts = Counter(map(override_key, {one.lstrip("+") for job in grid for one in job}))
-    varying = [key for key, count in counts.items() if count > 1 and key != MATCHED_JOBS]
-    OmegaConf.update(stored, VARYING_KEY, sorted(varying), force_add=True)
-    write_atomically(record, OmegaConf.to_yaml(stored))
-
-    launched = [*plan.checks, *plan.jobs]
-    sweep.loader.progress = plan.size - len(plan.jobs), len(plan.checks), plan.size, time.time()
-    size = sweep.cfg.hydra.sweeper.max_batch_size
-    size = len(launched) if size in (None, -1) else size
-    for first in range(0, len(launched), size):
-        for result in launcher.launch(launched[first : first + size], initial_job_idx=first):
-            # Reading it raises the job's exception.
-            _ = result.return_value
-    is_refused = len(read_failed_jobs(sweep.folder)) - failed_before >= len(launched)
-    if earlier is not None and is_refused and _read_origin_times(sweep.folder) == started:
-        # Every later resume would repeat the mistake.
-        write_atomically(record, earlier.decode())
-
-
-def _read_origin_times(folder: Path) -> dict[Path, int]:
-    """Return when each job last stored its settings, which it does before it trains."""
-    return {path: path.stat().st_mtime_ns for path in folder.rglob(ORIGIN)}
+    earlier = dict[Spelling, set[str]]()
+    for one in plan.jobs.values():
+        earlier.setdefault(select_others(one.overrides), set()).add(format_length(one.overrides))
+    for length in filter(None, set[str]().union(*earlier.values())):
+        plan.intervals.setdefault(length, length)
+    for job in jobs if earlier else ():
+        lengths = earlier.get(select_others(job))
+        if lengths and (length := format_length(job)) and length not in plan.intervals:
+            own, bases = count_rounds(job, length), {0: length}
+            for one in sorted(lengths):
+                base = plan.intervals.get(one, one)
+                limit = max(_FEW_ROUNDS, _MAX_GROWTH * count_rounds(job, base))
+                if 0 < (rounds := count_rounds(job, one)) <= own <= limit:
+                    bases[rounds] = base
+            plan.intervals[length] = bases[max(bases)]
+    for length in filter(None, map(format_length, jobs)):
+        plan.intervals.setdefault(length, length)

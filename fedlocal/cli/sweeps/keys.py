@@ -3,29 +3,30 @@
 With `strategy=fedavg,fedprox strategy.mu=0.1`, FedAvg's job loses `strategy.mu`.
 """
 
+import json
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from decimal import Decimal
 from functools import cache, partial
 from itertools import product
-from math import ceil, isclose, prod
+from typing import Any
 
-from hydra.core.override_parser.types import ChoiceSweep, IntervalSweep, Override, RangeSweep
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.cli.failures import COMMAND_WARNINGS
 from fedlocal.cli.hydra_job import import_libraries_and_freeze_gc
-from fedlocal.cli.sweeps.sweep import Overrides, Sweep
+from fedlocal.cli.sweeps.sweep import Composer, Overrides, Sweep
+from fedlocal.cli.sweeps.values import list_values
+from fedlocal.report.plan import Block
 from fedlocal.settings.composer import compose_run, read_notes
 from fedlocal.settings.errors import COMPOSITION_ERRORS, ConfigError
-from fedlocal.settings.known_keys import TUNE_KEYS, is_builtin_target, read_top_level_names
+from fedlocal.settings.known_keys import is_builtin_target, read_top_level_names
 from fedlocal.settings.option_files import shares_hold_out
 from fedlocal.settings.overrides import (
     flatten_unresolved,
-    list_overrides,
     override_key,
     select_value,
 )
@@ -35,10 +36,15 @@ from fedlocal.settings.per_strategy import (
     select_own_overrides,
 )
 from fedlocal.settings.targets import instantiate_group, locate_target
+from fedlocal.settings.unused_settings import (
+    INDIRECT_TOP_LEVEL_KEYS,
+    find_unused_lr_and_step_settings,
+)
 from fedlocal.utils.files.run_layout import STORED_CONF
 from fedlocal.utils.run_warnings import LOG_CATEGORY, silence_warnings
 from fedlocal.utils.spelling import to_stored_spelling
 from fedlocal.utils.text import is_number
+from fedlocal.utils.user_code import read_signature
 
 # The overrides of a job that decide which keys it has.
 Options = tuple[str, ...]
@@ -53,10 +59,10 @@ _METHOD_KEYS = (
     "model.buffers",
 )  # fmt: skip
 
-# Jobs of a sweep. Their list takes about a gigabyte, and the shortest jobs take a day.
-MAX_JOBS = 1_000_000
-# Points of Optuna's grid sampler, which lists all of them and runs only `n_trials`.
-MAX_GRID_POINTS = 100_000_000
+# Settings that decide which keys a strategy reads.
+STRATEGY_KEYS = ("strategy", "period", "rate", "rounds", "experiment")
+# Defaults that an override can state.
+_PLAIN = bool | int | float | str | tuple | None
 
 
 @dataclass
@@ -80,14 +86,10 @@ class _JobKeys:
         return key not in self.missing and (key in self.given or key in self.known)
 
 
-def list_jobs(sweep: Sweep) -> tuple[list[list[str]], list[str]]:
-    """Return the overrides of all jobs, with their baselines; and messages for the user."""
-    overrides = [one for one in sweep.parse_overrides() if one.key_or_group not in TUNE_KEYS]
-    # A later override of a key replaces an earlier one.
-    axes = {one.get_key_element(): one for one in overrides}
-    jobs = [[*job] for job in product(*map(list_values, axes.values()))]
-    jobs = drop_target_from_builtin_jobs(jobs)
-    jobs, notes = _drop_missing_keys(jobs, sweep)
+def list_jobs(sweep: Sweep, block: Block) -> tuple[list[list[str]], list[str]]:
+    """Return the overrides of a grid's jobs, with their baselines; and messages for the user."""
+    jobs = drop_target_from_builtin_jobs([*_combine(block.values)])
+    jobs, notes = _drop_missing_keys(jobs, sweep, block)
     if has_baselines := sweep.cfg.get("baselines") is True:
         # It imports torch.
         from fedlocal.cli.sweeps.baselines import add_baselines
@@ -107,6 +109,42 @@ def list_jobs(sweep: Sweep) -> tuple[list[list[str]], list[str]]:
     return jobs, [*notes, *warnings]
 
 
+def _combine(values: Mapping[str, Sequence[str | None]]) -> Iterator[list[str]]:
+    axes = ([one and f"{key}={one}" for one in texts] for key, texts in values.items())
+    return ([*filter(None, job)] for job in product(*axes))
+
+
+def list_option_jobs(block: Block) -> Iterator[list[str]]:
+    """Yield a job for each combination of a grid's options, without the keys of these options."""
+    values = {
+        key: texts if any(_may_select_option(f"{key}={one}") for one in texts if one) else texts[:1]
+        for key, texts in block.values.items()
+        if not _NESTED.match(f"{key}=") or key.endswith("._target_") or key.startswith("goal.")
+    }
+    return map(select_own_overrides, drop_target_from_builtin_jobs([*_combine(values)]))
+
+
+def uses_setting(sweep: Sweep, block: Block, override: str) -> bool:
+    """Return whether an override would reach a job of a grid."""
+    jobs = list_option_jobs(block)
+    if setting := parse_strategy_setting(override):
+        configs = filter(None, map(sweep.compose_job, jobs))
+        return any(cfg.hydra.runtime.choices.strategy == setting.strategy for cfg in configs)
+    key = override_key(override)
+    if not _NESTED.match(override) or key.endswith("._target_"):
+        return True
+    return any(_inspect_job(sweep, [*job, override]).has(key) for job in jobs)
+
+
+def read_job_value(sweep: Sweep, cfg: DictConfig, key: str) -> Any:
+    """Return a job's option of a group, or its value of a key, also if that is a default."""
+    group, _, name = key.rpartition(".")
+    value = cfg.hydra.runtime.choices.get(key) or select_value(cfg, key)
+    if value is None and group:
+        return read_own_defaults(sweep, group, select_value(cfg, f"{group}._target_")).get(name)
+    return value
+
+
 def drop_target_from_builtin_jobs(jobs: Sequence[list[str]]) -> list[list[str]]:
     """Give the `_target_` of a swept group only to its option `own`; return the distinct jobs.
 
@@ -120,11 +158,14 @@ def drop_target_from_builtin_jobs(jobs: Sequence[list[str]]) -> list[list[str]]:
     [['loss=mse'], ['loss=own', 'loss._target_=mine.f']]
     """
     overrides = dict.fromkeys(one for job in jobs for one in job)
+    # A job may leave its option unstated.
+    stating = Counter(override_key(one) for job in jobs for one in job)
     # The choices of `own` that admit each target. A run may have several metrics, as a list.
     admitted = dict[str, set[str]]()
     for target, found in ((one, _TARGET.match(one)) for one in overrides):
         choices = [one for one in overrides if found and one.startswith(f"{found[1]}=")]
-        if found and found[1] in read_top_level_names()[1] and len(choices) > 1:
+        is_swept = found and (choices[1:] or 0 < stating[found[1]] < len(jobs))
+        if found and found[1] in read_top_level_names()[1] and is_swept:
             admitted[target] = {one for one in choices if re.search(r"\bown\b", one)}
             if not admitted[target]:
                 options = ",".join(sorted(one.partition("=")[2] for one in choices))
@@ -140,7 +181,7 @@ def drop_target_from_builtin_jobs(jobs: Sequence[list[str]]) -> list[list[str]]:
 
 
 def _drop_missing_keys(
-    jobs: Sequence[list[str]], sweep: Sweep
+    jobs: Sequence[list[str]], sweep: Sweep, block: Block
 ) -> tuple[list[list[str]], list[str]]:
     """Remove from each job the keys that its options lack; return the distinct jobs, and messages.
 
@@ -152,14 +193,15 @@ def _drop_missing_keys(
     inspect = cache(partial(_inspect_job, sweep))
     selectors = {*filter(_may_select_option, {one for job in jobs for one in job})}
     chosen = [tuple(one for one in job if one in selectors) for job in jobs]
+    # The longest job leaves no key unstated.
     examples = dict[Options, Options]()
-    # Composing all combinations would delay the first job, so one job stands for each option.
-    firsts = dict[str, Options]()
     for options, job in zip(chosen, jobs, strict=True):
-        if options not in examples:
+        if options not in examples or len(job) > len(examples[options]):
             examples[options] = (*job,)
-            firsts = dict.fromkeys(options, (*job,)) | firsts
-    planned = _list_planned_jobs(sweep)
+    # Composing all combinations would delay the first job, so one job stands for each option.
+    firsts = {one: job for options, job in reversed(examples.items()) for one in options}
+    firsts[""] = next(iter(examples.values()))
+    planned = _list_planned_jobs(sweep, block)
     is_plain = len(examples) < 2 and not any(map(_NESTED.match, planned[0]))
     if is_plain or not any(inspect(job).missing for job in firsts.values()):
         return [*jobs], []
@@ -177,7 +219,7 @@ def _drop_missing_keys(
         for error in filter(None, (one.error for one in keys.values())):
             raise error
         owners = (job for job in planned if key in map(override_key, job) and inspect(job).has(key))
-        if key not in map(override_key, list_overrides(sweep.cfg)) and (job := next(owners, None)):
+        if key in block.inherited and (job := next(owners, None)):
             replacing = [one for options in lacking for one in options if one not in job]
             group = key.rpartition("@")[2].partition(".")[0]
             names = dict.fromkeys([x for x in replacing if override_key(x) == group] or replacing)
@@ -202,18 +244,16 @@ def _may_select_option(override: str) -> bool:
     return key.endswith("._target_") or ("." not in key.partition("@")[0] and not is_number(value))
 
 
-def _list_planned_jobs(sweep: Sweep) -> list[Options]:
+def _list_planned_jobs(sweep: Sweep, block: Block) -> list[Options]:
     """Return a job for each combination of options in the experiment's own grid."""
-    overrides = sweep.parse_overrides()
-    count = len(overrides) - len(list_overrides(sweep.cfg))
-    typed = {one.key_or_group: one for one in overrides[count:]}
-    axes = list[list[str]]()
-    for one in (*filter(None, [typed.get("experiment")]), *overrides[:count]):
-        values = list_values(one)
-        is_option = any(map(_may_select_option, values))
-        if is_option or one.key_or_group not in typed:
-            axes.append(values if is_option else values[:1])
-    return [*product(*axes)]
+    values = {key: block.values[key] for key in ("experiment",) if key in block.values}
+    for one in sweep.parse_grid():
+        key, texts = one.get_key_element(), list_values(one)
+        if any(_may_select_option(f"{key}={text}") for text in texts):
+            values[key] = [*texts]
+        elif key in block.inherited:
+            values[key] = [texts[0]]
+    return [(*job,) for job in _combine(values)]
 
 
 def _name_lacking_option(
@@ -227,7 +267,7 @@ def _name_lacking_option(
     distances = {other: len({*options} - {*other}) for other in holders}
     least = min(distances.values())
     nearest = [other for other in holders if distances[other] == least]
-    option = " ".join(one for one in options if one not in nearest[0])
+    option = " ".join(one for one in options if one not in nearest[0]) or "the default"
     shared = set[str].intersection(*(keys[one].known for one in nearest))
     unset = keys[options].known - shared - keys[options].given - keys[options].missing
     name = to_stored_spelling(key.rpartition(".")[2])
@@ -255,38 +295,102 @@ def _inspect_job(sweep: Sweep, job: Overrides) -> _JobKeys:
     given = {own.key if (own := parse_strategy_setting(one)) else override_key(one) for one in job}
     keys = _JobKeys({*settings}, given, {*map(override_key, missing), *dropped})
     nested = {override_key(one) for one in job if _NESTED.match(one)} | keys.missing
-    launcher = sweep.cfg.hydra.launcher
-    forks = ".fedlocal_" in launcher._target_ and launcher.n_jobs != 1 and sys.platform == "linux"
     for group in {key.rpartition(".")[0] for key in nested if not key.endswith("_")}:
         if is_builtin_target(settings.get(f"{group}._target_", "fedlocal.")):
             continue
         own = {key for key in nested if key.rpartition(".")[0] == group and not key.endswith("_")}
-        if (accepted := _read_signature_keys(cfg, group, own, forks)) is not None:
+        if (
+            accepted := _inspect_user_code(sweep, partial(_list_keys, cfg, group, own))
+        ) is not None:
             keys.known |= accepted
             keys.missing = (keys.missing | own) - accepted
     return keys
 
 
-def _read_signature_keys(
-    cfg: DictConfig, group: str, given: set[str], forks: bool
-) -> set[str] | None:
-    """Return the dotted keys that a user's `_target_` takes; None if it cannot be imported.
-
-    With `**kwargs`, it takes all that are `given`. If the sweep `forks` its jobs, a child process
-    imports it: otherwise user code that initializes CUDA would keep those jobs from the GPU.
-    """
-    import_libraries_and_freeze_gc()
+def _list_keys(cfg: DictConfig, group: str, given: set[str]) -> set[str]:
+    """Return the dotted keys that a user's `_target_` takes; with `**kwargs`, all `given` ones."""
     from fedlocal.settings.type_checks import list_accepted_keys
 
-    if forks:
-        from fedlocal.cli.sweeps.processes import run_in_processes
-
-        tasks = [lambda _: _read_signature_keys(cfg, group, given, forks=False)]
-        return run_in_processes(tasks, 1, lambda *_: None, assigns_gpus=False)[0]
     names = [key.rpartition(".")[2] for key in given]
-    with suppress(*COMPOSITION_ERRORS):
-        accepted = list_accepted_keys(group, OmegaConf.select(cfg, group), names)
-        return {f"{group}.{name}" for name in accepted}
+    return {f"{group}.{x}" for x in list_accepted_keys(group, OmegaConf.select(cfg, group), names)}
+
+
+def read_own_defaults(sweep: Sweep, group: str, target: str | None) -> dict[str, Any]:
+    """Return the defaults in the signature of a user's `_target_`, as a configuration has them."""
+
+    def read() -> dict[str, Any]:
+        parameters = read_signature(locate_target(group, str(target))).parameters.values()
+        defaults = {one.name: one.default for one in parameters if isinstance(one.default, _PLAIN)}
+        return json.loads(json.dumps(defaults, default=repr))
+
+    return (target and not is_builtin_target(target) and _inspect_user_code(sweep, read)) or {}
+
+
+def _inspect_user_code[T](sweep: Sweep, read: Callable[[], T]) -> T | None:
+    """Return the result of a function that imports the user's code; None if that fails.
+
+    If the sweep forks its jobs, a child process calls it: otherwise user code that initializes
+    CUDA would keep those jobs from the GPU.
+    """
+
+    def read_quietly(_: object = None) -> T | None:
+        with suppress(*COMPOSITION_ERRORS):
+            return read()
+
+    import_libraries_and_freeze_gc()
+    launcher = sweep.cfg.hydra.launcher
+    if not (".fedlocal_" in launcher._target_ and launcher.n_jobs != 1 and sys.platform == "linux"):
+        return read_quietly()
+    from fedlocal.cli.sweeps.processes import run_in_processes
+
+    return run_in_processes([read_quietly], 1, lambda *_: None, assigns_gpus=False)[0]
+
+
+def find_duplicate_jobs(
+    jobs: Sequence[Overrides], stored: set[int], compose: Composer
+) -> tuple[dict[int, int], list[str]]:
+    """Map the index of each job that differs only in unread keys to its original; add messages.
+
+    The jobs with the indices `stored` have a run, and are never duplicates.
+    """
+    counts = Counter(map(override_key, {one for job in jobs for one in job}))
+    swept = [key for key in INDIRECT_TOP_LEVEL_KEYS if counts[key] > 1]
+    unread_by_form = dict[tuple[str, ...], list[str]]()
+    reads_all = dict[str, bool]()
+    first_jobs = dict[frozenset[str], int]()
+    duplicates = dict[int, int]()
+    lines = list[str]()
+
+    def list_unread_keys(job: Overrides) -> list[str]:
+        if (form := tuple(map(strip_numeric_value, job))) not in unread_by_form:
+            unread = find_unused_lr_and_step_settings(cfg) if (cfg := compose(job)) else ()
+            unread_by_form[form] = [key for key in unread if key in swept]
+        return unread_by_form[form]
+
+    for at in sorted(range(len(jobs)), key=lambda at: at not in stored) if swept else ():
+        job = jobs[at]
+        strategy = " ".join(x for x in job if override_key(x).split(".")[0] in STRATEGY_KEYS)
+        if strategy not in reads_all:
+            reads_all[strategy] = not list_unread_keys(job)
+        # Any other setting may refer to the key.
+        keys = [] if reads_all[strategy] else list_unread_keys(job)
+        rest = frozenset(one for one in job if override_key(one) not in keys)
+        if keys and first_jobs.setdefault(rest, at) != at and at not in stored:
+            duplicates[at] = first_jobs[rest]
+            unread = f"{strategy or 'the method'} does not read {' and '.join(keys)}"
+            lines.append(f"{unread}: one run is used for all values")
+    return duplicates, [*dict.fromkeys(lines)]
+
+
+@cache
+def strip_numeric_value(override: str) -> str:
+    """Return only the key of a numeric override, as "lr" for "lr=0.1"; others unchanged.
+
+    A number cannot change which keys a job has or reads, unless it names an option of a group.
+    """
+    key, _, value = override.partition("=")
+    is_option = override_key(key) in read_top_level_names()[1]
+    return key if is_number(value) and not is_option else override
 
 
 def _share_hold_out(jobs: Sequence[Overrides], sweep: Sweep) -> list[str]:
@@ -346,65 +450,3 @@ def _inspect_method(cfg: DictConfig) -> tuple[bool, bool]:
     has_companion |= any(getattr(part, "companion", None) is not None for part in parts)
     suits_clients = any(getattr(part, "suits_clients", False) for part in parts)
     return has_companion, has_companion or suits_clients
-
-
-def list_values(override: Override) -> list[str]:
-    """Return an override for each value of a swept key.
-
-    Raises:
-        ConfigError: There is no value, or no list of them.
-    """
-    key, value = override.get_key_element(), override.value()
-    if not override.is_sweep_override():
-        return [f"{key}={override.get_value_element_as_str()}"]
-    if not override.is_discrete_sweep():
-        raise ConfigError(f"{override.input_line} needs a search, such as hydra/sweeper=optuna")
-    texts = [*override.sweep_string_iterator()]
-    if not texts:
-        raise ConfigError(
-            f"{override.input_line} has no value, so the sweep has no job; a glob matches a"
-            " group's options, also those in hydra.searchpath or --config-dir"
-        )
-    if isinstance(value, RangeSweep) and not isinstance(value.range(), range):
-        # Binary arithmetic would give 0.30000000000000004 for 0.3.
-        start, step = _recover_decimal(value.start or 0.0), Decimal(str(value.step))
-        exact = {str(one): str(float(start + at * step)) for at, one in enumerate(value.range())}
-        texts = [exact[text] for text in texts]
-    return [f"{key}={text}" for text in texts]
-
-
-def _recover_decimal(start: float) -> Decimal:
-    """Return the intended start of a range, which Hydra's `sort` computes in binary arithmetic.
-
-    >>> _recover_decimal(0.35 - 0.1), _recover_decimal(1 / 3)
-    (Decimal('0.25'), Decimal('0.3333333333333333'))
-    """
-    short = float(f"{start:.8g}")
-    return Decimal(str(short if isclose(short, start, rel_tol=1e-13) else start))
-
-
-def check_sweep_size(overrides: Sequence[Override], limit: int = MAX_JOBS) -> None:
-    """Raise ConfigError if the overrides have more combinations than the limit."""
-    counts = {one.get_key_element(): _count_sweep_values(one) for one in overrides}
-    if (total := prod(counts.values())) > limit:
-        factors = " x ".join(f"{count:,} of {key}" for key, count in counts.items() if count > 1)
-        raise ConfigError(
-            f"the sweep has {total:,} combinations ({factors}), and the limit is {limit:,}; give"
-            " fewer values, or sample them with hydra/sweeper=optuna and its default sampler"
-        )
-
-
-def _count_sweep_values(override: Override) -> int:
-    """Return the number of values of an override, without listing those of a range."""
-    value = override.value()
-    if isinstance(value, RangeSweep) and value.step:
-        assert value.start is not None and value.stop is not None
-        count = (value.stop - value.start) / value.step
-        # Rounding keeps 0.3 / 0.1 at three values, and an infinite range is past every limit.
-        return ceil(round(min(max(1, count), 1e18), 6))
-    if isinstance(value, IntervalSweep) and isinstance(value.start, int):
-        # Optuna's grid lists the whole numbers of int(interval(...)).
-        assert value.end is not None
-        return max(1, int(value.end - value.start))
-    # A glob counts as one value: it has no more than a group has options.
-    return len(value.list) if isinstance(value, ChoiceSweep) else 1

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 from typing import Any, cast
@@ -15,6 +15,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal.cli.failures import remove_unused_folder
 from fedlocal.jobs.provenance import has_rounds, list_source_edits, load_origin
 from fedlocal.report.folder import check_sweep_folder
+from fedlocal.report.plan import Block, Plan, load_plan
 from fedlocal.runs.record.modules import list_file_edits
 from fedlocal.runs.record.record import (
     STALE_ADVICE,
@@ -27,9 +28,14 @@ from fedlocal.settings.errors import COMPOSITION_ERRORS, ConfigError
 from fedlocal.settings.merging import locate_option_files
 from fedlocal.settings.option_files import save_config_snapshot
 from fedlocal.settings.overrides import (
+    SEARCH_PATH,
     STORED_CONF_KEY,
+    STRICT_KEY,
+    format_override_value,
+    is_hydra_override,
     list_overrides,
     override_key,
+    parse_override,
     quote_for_hydra,
 )
 from fedlocal.settings.search import is_search
@@ -87,23 +93,43 @@ class Sweep:
         loader: Composes its jobs.
         is_resumed: Whether the command is `resume=`.
         reruns_stale: Whether the command has `checkpoint.rerun_stale=true`.
+        command: The command's overrides for its jobs, without `checkpoint.strict`.
+        plan: The plan that its folder holds, if any.
     """
 
     cfg: DictConfig
     loader: JobLoader
     is_resumed: bool
     reruns_stale: bool
+    command: Overrides
+    plan: Plan | None
 
     @property
     def folder(self) -> Path:
         return Path(self.cfg.hydra.sweep.dir)
 
-    def parse_overrides(self) -> list[Override]:
-        """Return the grid of the experiment, followed by the command's overrides."""
+    def parse(self, overrides: Overrides) -> list[Override]:
+        """Parse overrides that may have lists, ranges or globs."""
+        return OverridesParser.create(cast(ConfigLoader, self.loader)).parse_overrides([*overrides])
+
+    def parse_grid(self) -> list[Override]:
+        """Return the grid of the experiment."""
         sweeper: Any = OmegaConf.to_container(self.cfg.hydra.sweeper)
-        listed = [f"{key}={value}" for key, value in (sweeper.get("params") or {}).items()]
-        parser = OverridesParser.create(cast(ConfigLoader, self.loader))
-        return parser.parse_overrides([*listed, *list_overrides(self.cfg)])
+        return self.parse([f"{key}={one}" for key, one in (sweeper.get("params") or {}).items()])
+
+    def compose(self, block: Block) -> Sweep:
+        """Return the sweep with the configuration that all jobs of a grid share."""
+        values = (one for one in block.values.items() if one[0] not in block.inherited)
+        shared = [f"{key}={texts[0]}" for key, texts in values if len(texts) == 1 and texts[0]]
+        cfg, _ = compose_sweep([*shared, *self.loader.places])
+        OmegaConf.copy_cache(from_config=self.cfg, to_config=cfg)
+        cfg.checkpoint.strict &= self.cfg.checkpoint.strict
+        _limit_requeues(cfg)
+        return replace(self, cfg=cfg)
+
+    def repeat(self, command: Overrides) -> Sweep:
+        """Return the sweep of another command in the same folder."""
+        return replace(self, cfg=compose_sweep([*command, *self.loader.places])[0], command=command)
 
     def compose_job(self, job: Overrides) -> DictConfig | None:
         """Return the configuration of a job; None if its overrides are invalid."""
@@ -118,7 +144,9 @@ class Sweep:
 @contextmanager
 def open_sweep(overrides: list[str], is_resumed: bool, reruns_stale: bool) -> Iterator[Sweep]:
     """Lock a sweep's folder, and compose the sweep from the folder's copy of conf/."""
-    first, _ = compose_sweep(overrides)
+    places = [one for one in overrides if is_hydra_override(one) or override_key(one) == STRICT_KEY]
+    command = [one for one in overrides if one not in places]
+    first, _ = compose_sweep(places if is_resumed else overrides)
     folder = Path(first.hydra.sweep.dir)
     check_sweep_folder(folder)
     folder.mkdir(parents=True, exist_ok=True)
@@ -126,6 +154,9 @@ def open_sweep(overrides: list[str], is_resumed: bool, reruns_stale: bool) -> It
         with lock_folder(folder):
             if not (copy := (folder / STORED_CONF).absolute()).exists():
                 save_config_snapshot(copy)
+            if (plan := load_plan(folder)) is not None:
+                # After `resume=`, only the plan knows the grids to which the overrides apply.
+                overrides = places if is_resumed else _add_search_path(overrides, plan.hydra)
             if STORED_CONF_KEY not in map(override_key, overrides):
                 overrides = [*overrides, f"+{STORED_CONF_KEY}={quote_for_hydra(copy)}"]
             cfg, missing = compose_sweep(overrides)
@@ -133,12 +164,25 @@ def open_sweep(overrides: list[str], is_resumed: bool, reruns_stale: bool) -> It
             if missing and is_search(cfg.hydra):
                 # This raises the error. Only a grid gives a key to some of its jobs.
                 compose_run([one for one in overrides if one in missing or "." not in one])
-            is_stated = _REQUEUE_KEY in map(override_key, overrides)
-            if OmegaConf.select(cfg, _REQUEUE_KEY) == 0 and not is_stated:
-                OmegaConf.update(cfg, _REQUEUE_KEY, MAX_REQUEUES)
-            yield Sweep(cfg, JobLoader(list_overrides(cfg, "hydra")), is_resumed, reruns_stale)
+            _limit_requeues(cfg)
+            loader = JobLoader(list_overrides(cfg, "hydra"))
+            yield Sweep(cfg, loader, is_resumed, reruns_stale, command, plan)
     finally:
         remove_unused_folder(folder)
+
+
+def _add_search_path(overrides: list[str], earlier: Sequence[str]) -> list[str]:
+    """Return a command that also finds the option files of its folder's earlier grids."""
+    paths = [one for one in (*overrides, *earlier) if override_key(one) == SEARCH_PATH]
+    places = [*dict.fromkeys(x for one in paths for x in cast(Any, parse_override(one).value()))]
+    others = [one for one in overrides if one not in paths]
+    return [*others, *[f"{SEARCH_PATH}={format_override_value(places)}"] * bool(places)]
+
+
+def _limit_requeues(cfg: DictConfig) -> None:
+    is_stated = _REQUEUE_KEY in map(override_key, list_overrides(cfg, "hydra"))
+    if OmegaConf.select(cfg, _REQUEUE_KEY) == 0 and not is_stated:
+        OmegaConf.update(cfg, _REQUEUE_KEY, MAX_REQUEUES)
 
 
 def resolve_stale_runs(folders: Iterable[Path], is_strict: bool, reruns: bool) -> list[Path]:
@@ -152,7 +196,7 @@ def resolve_stale_runs(folders: Iterable[Path], is_strict: bool, reruns: bool) -
     Raises:
         ConfigError: There is no choice, or one of the runs is private and unfinished.
     """
-    edits = {folder: names for folder in folders if (names := _list_edited_files(folder))}
+    edits = {folder: names for folder in folders if (names := list_edited_files(folder))}
     if not edits:
         return []
     files = join_differences(sorted({name for names in edits.values() for name in names}))
@@ -179,7 +223,7 @@ def resolve_stale_runs(folders: Iterable[Path], is_strict: bool, reruns: bool) -
     return [*edits]
 
 
-def _list_edited_files(folder: Path) -> list[str]:
+def list_edited_files(folder: Path) -> list[str]:
     """Return the files and libraries of a run that have changed, without importing any."""
     # The job reports a damaged file.
     with suppress(ValueError):

@@ -1,53 +1,41 @@
 """Run a sweep with `tune=`: the tuning jobs, the choice in each cell, and the final jobs."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from hydra.plugins.launcher import Launcher
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.cli.failures import print_notice, read_failed_jobs
-from fedlocal.cli.sweeps.jobs import assign_job_folders, launch_plan
-from fedlocal.cli.sweeps.keys import is_personalized
+from fedlocal.cli.sweeps.jobs import JobFolders
+from fedlocal.cli.sweeps.keys import is_personalized, read_job_value
+from fedlocal.cli.sweeps.launch import launch_work, save_sweep_record
 from fedlocal.cli.sweeps.sweep import Overrides, Sweep
-from fedlocal.jobs.provenance import load_origin
-from fedlocal.jobs.stored_settings import select_fixed_overrides
-from fedlocal.report.analysis.metrics import list_logged_metrics
-from fedlocal.report.analysis.tuning import compare_candidates
-from fedlocal.report.choices import (
-    Choice,
-    Trial,
-    TunedCell,
-    TuningRecord,
-    load_tuning_record,
-    save_tuning_record,
-)
-from fedlocal.report.runs import read_run
-from fedlocal.report.selection.groups import Group
+from fedlocal.report.analysis.tuning import choose_candidate
+from fedlocal.report.choices import Choice, Trial
+from fedlocal.report.plan import Candidate, Cell, Plan
 from fedlocal.report.settings import format_setting_value
 from fedlocal.rounds.goal import COST_FIELDS
 from fedlocal.settings.errors import ConfigError
 from fedlocal.settings.known_keys import BASELINES, LENGTH_KEYS, MATCHED_JOBS, SCHEDULE_KEYS
 from fedlocal.settings.overrides import (
-    format_override_value,
     is_under_any_key,
     override_key,
     parse_override,
     select_value,
 )
 from fedlocal.settings.per_strategy import get_setting_key
-from fedlocal.utils.files.run_layout import ORIGIN, SUMMARY
+from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.outputs import show_lines
 from fedlocal.utils.text import format_count
 
-# The number of each job's folder, by the job's overrides.
-_Folders = Mapping[tuple[str, ...], int]
-
 FIRST_TUNING_SEED = 1_000_000
 LOCAL_ONLY = BASELINES[1]
+# Keys in which repetitions differ. Choosing among them would choose luck.
+_REPEAT_KEYS = ("seed", "dataset.fold", "dataset.held_out")
 
 
-class Candidate(NamedTuple):
+class _CandidateJobs(NamedTuple):
     """One combination of the tuned values in a cell.
 
     Attributes:
@@ -61,111 +49,123 @@ class Candidate(NamedTuple):
     tuning_jobs: list[Overrides]
 
 
-class GridCell(NamedTuple):
-    """The jobs of a grid that differ only in the tuned keys and the seed.
-
-    Attributes:
-        overrides: The overrides that they share.
-        candidates: Its candidates, in the order of the grid.
-        metric: The validation metric that decides; None for the accuracy, or else the loss.
-        target: Its `goal.target`, if it has one and several candidates.
-    """
-
-    overrides: list[str]
-    candidates: list[Candidate]
-    metric: str | None
-    target: float | None
+# A cell of the plan, and the jobs of its candidates.
+_Cells = Sequence[tuple[Cell, list[_CandidateJobs]]]
 
 
 def run_tuned_sweep(
-    sweep: Sweep, launcher: Launcher, jobs: Sequence[Overrides], keys: Sequence[str]
+    sweep: Sweep,
+    launcher: Launcher,
+    plan: Plan,
+    folders: JobFolders,
+    jobs: Sequence[Overrides],
+    typed: set[Overrides],
 ) -> None:
-    """Choose the values of `keys` in each cell of a grid, and run its `jobs` with those values."""
-    cells = _list_cells(sweep, jobs, keys)
-    earlier = record.cells if (record := load_tuning_record(sweep.folder)) else []
-    if record and {*record.keys} != {*keys}:
-        raise ConfigError(
-            f"{sweep.folder} holds a sweep with tune=[{','.join(record.keys)}]; tune other keys in"
-            " another hydra.sweep.dir"
-        )
-    if sweep.cfg.checkpoint.strict and not sweep.reruns_stale:
+    """Choose the tuned values in each cell of a plan, and run its `jobs` with those values."""
+    _check_tuned_keys(plan, sweep.plan.tuned if sweep.plan else [])
+    cells = [*_list_cells(sweep, plan, folders, jobs)]
+    candidates = [one for _, own in cells for one in own]
+    trials = [job for one in candidates for job in one.tuning_jobs]
+    typed = typed.union(*(x.tuning_jobs for x in candidates if typed.intersection(x.final_jobs)))
+    if sweep.cfg.checkpoint.strict:
         # Stop before the tuning jobs if an edit would stop the final ones.
-        present = {select_fixed_overrides(cell.overrides) for cell in cells}
-        kept = [cell for cell in earlier if select_fixed_overrides(cell.overrides) in present]
-        numbers = sorted({one for cell in kept for one in (*cell.tuning_runs, *cell.final_runs)})
-        sweep.resolve_stale_runs([sweep.folder / str(number) for number in numbers])
-    trials = [job for cell in cells for one in cell.candidates for job in one.tuning_jobs]
+        folders.resolve_stale_runs({*map(folders.get, [*trials, *jobs])})
+    work = folders.assign(trials, typed)
     # Jobs are named by their seeds too.
-    grid = [*jobs, *([one for one in job if override_key(one) == "seed"] for job in trials)]
-    folders: _Folders = {}
+    grid = [*jobs, *([*jobs[0], f"seed={FIRST_TUNING_SEED + at}"] for at in range(plan.tune_seeds))]
+    save_sweep_record(sweep, plan, grid)
+    for cell, own in cells:
+        _list_candidates(cell, own, folders)
+        if {*cell.tuning_runs}.isdisjoint(work.pending):
+            _choose(sweep, plan, folders, cell)
+    plan.replace_cells([cell for cell, _ in cells])
     if trials:
-        plan = assign_job_folders(trials, sweep)
-        _check_targets_are_kept(sweep, cells, plan.folders)
-        show_lines([f"Tuning {' and '.join(keys)}: {format_count(plan.size, 'job')}", *plan.lines])
-        launch_plan(sweep, launcher, plan, grid)
-        folders = plan.folders
+        count = format_count(len({*work.numbers}), "job")
+        show_lines([f"Tuning {' and '.join(plan.tuned)}: {count}", *work.lines])
+        launch_work(sweep, launcher, plan, folders, work)
 
-    failed = {number for _, number in read_failed_jobs(sweep.folder)}
-    decided = [(cell, one) for cell in cells if (one := _choose(sweep, cell, folders, failed))]
-    chosen = list[list[Overrides]]()
-    for cell, choice in decided:
-        best = next(one for one in cell.candidates if one.values == choice.best.values)
-        chosen.append(best.final_jobs)
+    failed = {int(number) for _, number in read_failed_jobs(sweep.folder)}
+    chosen = set[Overrides]()
+    for cell, own in cells:
+        if cell.choice is None or failed.intersection(cell.tuning_runs):
+            if reason := _choose(sweep, plan, folders, cell, failed):
+                settings = " ".join(x for x in cell.overrides if override_key(x) != MATCHED_JOBS)
+                print_notice(f"no value is chosen{f' for {settings}' * bool(settings)}, {reason}")
+        if cell.choice is not None:
+            chosen.update(next(x.final_jobs for x in own if x.values == cell.choice.best.values))
     # In the order of a plain sweep.
-    wanted = {(*job,) for own in chosen for job in own}
-    if not (finals := [job for job in jobs if (*job,) in wanted]):
-        return
-    plan = assign_job_folders(finals, sweep, taken={*folders.values()})
-    tuned = [
-        TunedCell(
-            cell.overrides,
-            choice,
-            sorted({folders[*job,] for one in cell.candidates for job in one.tuning_jobs}),
-            [plan.folders[*job,] for job in own],
-        )
-        for (cell, choice), own in zip(decided, chosen, strict=True)
-    ]
-    save_tuning_record(sweep.folder, TuningRecord([*keys], _merge_cells(earlier, tuned)))
-    show_lines([f"Final runs: {format_count(plan.size, 'job')}", *plan.lines])
-    launch_plan(sweep, launcher, plan, grid)
+    finals = [*dict.fromkeys([*(job for job in jobs if job in chosen), *sorted(chosen)])]
+    work = folders.assign(finals, typed)
+    for cell, own in cells:
+        _list_candidates(cell, own, folders)
+    plan.replace_cells([cell for cell, _ in cells])
+    show_lines(
+        [f"Final runs: {format_count(len({*work.numbers}), 'job')}", *work.lines] * bool(finals)
+    )
+    launch_work(sweep, launcher, plan, folders, work)
 
 
-def _list_cells(sweep: Sweep, jobs: Sequence[Overrides], keys: Sequence[str]) -> list[GridCell]:
-    """Return the cells of a grid's jobs.
+def _check_tuned_keys(plan: Plan, earlier: Sequence[str]) -> None:
+    """Raise ConfigError unless the newly tuned keys are settings with several values."""
+    values = dict[str, set[str | None]]()
+    for key, texts in (one for block in plan.blocks for one in block.values.items()):
+        values.setdefault(get_setting_key(key), set()).update(texts)
+    swept = [key for key, texts in values.items() if len(texts) > 1]
+    for key in (key for key in plan.tuned if key not in earlier):
+        if key in _REPEAT_KEYS or key.endswith(".seed"):
+            raise ConfigError(f"tune={key} would choose the luckiest repetition; tune a setting")
+        if not any(is_under_any_key(one, [key]) for one in swept):
+            raise ConfigError(
+                f"tune={key} needs values to choose from, and {key} is not swept"
+                f"{did_you_mean(key, swept)}; list them, as in lr=0.03,0.1,0.3 tune=lr"
+            )
+
+
+def _list_cells(
+    sweep: Sweep, plan: Plan, folders: JobFolders, jobs: Sequence[Overrides]
+) -> Iterator[tuple[Cell, list[_CandidateJobs]]]:
+    """Yield the cells of a plan's jobs, in which every candidate has every seed.
 
     Raises:
         ConfigError: A cell cannot be tuned.
     """
-    seeds = [f"seed={FIRST_TUNING_SEED + index}" for index in range(sweep.cfg.tune_seeds)]
+    seeds = [f"seed={FIRST_TUNING_SEED + index}" for index in range(plan.tune_seeds)]
     if stated := sorted({one for job in jobs for one in job} & {*seeds}):
         raise ConfigError(f"{stated[0]} is a tuning seed; the final runs need fresh ones")
-    grid = dict[tuple[str, ...], dict[tuple[str, ...], list[Overrides]]]()
+    grid = dict[object, tuple[list[str], dict[Overrides, dict[Overrides, Overrides]]]]()
     for job in jobs:
-        tuned = tuple(one for one in job if is_under_any_key(get_setting_key(one), keys))
         # The length of a baseline follows from the seed of its job.
         derived = (*LENGTH_KEYS, *SCHEDULE_KEYS) * (MATCHED_JOBS in map(override_key, job))
-        shared = _drop_keys(job, ["seed", *keys, *derived])
-        grid.setdefault((*shared,), {}).setdefault(tuned, []).append(job)
-    cells = list[GridCell]()
-    for shared, finals in grid.items():
-        candidates = list[Candidate]()
+        shared = _drop_keys(job, ["seed", *plan.tuned, *derived])
+        _, finals = grid.setdefault(folders.matcher.identify(shared), (shared, {}))
+        finals.setdefault(_select_keys(job, plan.tuned), {}).setdefault(
+            _select_keys(job, ["seed"]), job
+        )
+    for shared, finals in grid.values():
+        by_seed = {seed: job for own in finals.values() for seed, job in own.items()}
+        keys = dict.fromkeys(get_setting_key(one) for tuned in finals for one in tuned)
+        candidates = list[_CandidateJobs]()
         for tuned, own in finals.items():
+            every = [own.get(x) or (*_drop_keys(by_seed[x], plan.tuned), *tuned) for x in by_seed]
             values = {get_setting_key(one): parse_override(one).value() for one in tuned}
+            if keys.keys() - values.keys() and (cfg := sweep.compose_job(every[0])):
+                values = {key: values.get(key, read_job_value(sweep, cfg, key)) for key in keys}
             texts = {key: format_setting_value(value) for key, value in values.items()}
-            candidates.append(Candidate(texts, own, []))
+            if all(one.values != texts for one in candidates):
+                candidates.append(_CandidateJobs(texts, every, []))
         # A job that cannot be composed reports its error.
-        cfg = sweep.compose_job(candidates[0].final_jobs[0]) if len(finals) > 1 else None
-        changes, metric = _replace_test_scores(cfg) if cfg else ([], None)
-        for candidate in candidates * (len(finals) > 1):
+        cfg = sweep.compose_job(candidates[0].final_jobs[0]) if candidates[1:] else None
+        changes, metric = _replace_test_scores(cfg, plan.target) if cfg else ([], None)
+        for candidate in candidates * (len(candidates) > 1):
             kept = _drop_keys(candidate.final_jobs[0], ["seed", *map(override_key, changes)])
-            candidate.tuning_jobs.extend([*kept, seed, *changes] for seed in seeds)
-        target = select_value(cfg, "goal.target") if cfg else None
-        cells.append(GridCell([*shared], candidates, metric, target))
-    return cells
+            candidate.tuning_jobs.extend((*kept, seed, *changes) for seed in seeds)
+        yield Cell(shared, [], metric=metric), candidates
 
 
-def _replace_test_scores(cfg: DictConfig) -> tuple[list[str], str | None]:
-    """Return the overrides that make a job a tuning job, and the metric that it states.
+def _replace_test_scores(cfg: DictConfig, later: dict[str, Any]) -> tuple[list[str], str | None]:
+    """Return the overrides that make a job a tuning job, and the metric that decides.
+
+    `later` is a goal that no job has.
 
     Raises:
         ConfigError: The job cannot be tuned.
@@ -197,10 +197,13 @@ def _replace_test_scores(cfg: DictConfig) -> tuple[list[str], str | None]:
         "goal.metric": None if stated in COST_FIELDS else stated,
     }
     metrics = {key: _to_validation_metric(key, one) for key, one in selectors.items() if one}
+    if later:
+        late = later.get("metric") or selectors["goal.metric"] or "test_accuracy"
+        metrics[""] = _to_validation_metric("goal.metric", late)
     if is_local:
         metrics = {key: f"client_{one.partition('_')[2]}_mean" for key, one in metrics.items()}
+    metric = metrics.pop("", None) or metrics.get("goal.metric") or metrics.get("checkpoint.best")
     changes |= metrics | ({"goal.stop": "true"} if has_target else {})
-    metric = metrics.get("goal.metric") or metrics.get("checkpoint.best")
     return [f"{key}={value}" for key, value in changes.items()], metric
 
 
@@ -218,63 +221,39 @@ def _drop_keys(job: Overrides, keys: Sequence[str]) -> list[str]:
     return [one for one in job if not is_under_any_key(get_setting_key(one), keys)]
 
 
-def _check_targets_are_kept(sweep: Sweep, cells: Sequence[GridCell], folders: _Folders) -> None:
-    """Refuse to reuse a tuning run of another target, since a finished run keeps its goal."""
-    for cell in cells:
-        jobs = (job for one in cell.candidates for job in one.tuning_jobs)
-        for folder in (sweep.folder / str(folders[*job,]) for job in jobs):
-            goal = load_origin(folder).config["goal"] if (folder / ORIGIN).is_file() else None
-            if goal and goal["metric"] not in COST_FIELDS and goal["target"] != cell.target:
-                stored = format_override_value(goal["target"])
-                raise ConfigError(
-                    f"{folder} has been tuned with goal.target={stored}; another target needs other"
-                    " tuning runs, so give the command with another hydra.sweep.dir"
-                )
+def _select_keys(job: Overrides, keys: Sequence[str]) -> Overrides:
+    return tuple(one for one in job if is_under_any_key(get_setting_key(one), keys))
+
+
+def _list_candidates(cell: Cell, candidates: Sequence[_CandidateJobs], folders: JobFolders) -> None:
+    """Give a cell its candidates and its final runs, with the folders that their jobs have."""
+
+    def list_numbers(jobs: Sequence[Overrides]) -> list[int]:
+        return [one for one in dict.fromkeys(map(folders.get, jobs)) if one is not None]
+
+    # Values that the method does not read share their runs.
+    by_runs = dict[tuple[int, ...], Candidate]()
+    for one in candidates:
+        runs = list_numbers(one.tuning_jobs)
+        by_runs.setdefault((*runs,), Candidate(one.values, runs, list_numbers(one.final_jobs)))
+    cell.candidates = [*by_runs.values()]
+    cell.select(cell.choice)
 
 
 def _choose(
-    sweep: Sweep, cell: GridCell, folders: _Folders, failed: Collection[str]
-) -> Choice | None:
-    """Return the choice in a cell; None, with a notice, if one of its tuning jobs has no result."""
-    # Values that the method does not read share their runs.
-    candidates = dict[tuple[str, ...], Candidate]()
-    for one in cell.candidates:
-        candidates.setdefault(tuple(str(folders[*job,]) for job in one.tuning_jobs), one)
-    names = [name for own in candidates for name in own]
-    if lacking := [x for x in names if x in failed or not (sweep.folder / x / SUMMARY).exists()]:
-        settings = " ".join(one for one in cell.overrides if override_key(one) != MATCHED_JOBS)
-        print_notice(
-            f"no value is chosen{f' for {settings}' * bool(settings)}, because tuning job"
-            f" {lacking[0]} has no result; repair it or leave its value out, and resume"
+    sweep: Sweep, plan: Plan, folders: JobFolders, cell: Cell, failed: Collection[int] = ()
+) -> str:
+    """Make the choice in a cell; or return why there is none."""
+    cell.select(None)
+    runs = cell.tuning_runs
+    if lacking := [one for one in runs if one in failed or not folders.matcher.is_finished(one)]:
+        return (
+            f"because tuning job {lacking[0]} has no result; repair it and resume, or take its"
+            " value out with without.KEY=VALUE"
         )
-        return None
-    if len(candidates) == 1:
-        return Choice([Trial(cell.candidates[0].values)])
-    groups = [
-        Group("", one.values, tuple(read_run(sweep.folder / name, name) for name in own))
-        for own, one in candidates.items()
-    ]
-    logged = list_logged_metrics(groups)
-    own = next((key for key in ("client_accuracy_mean", "client_loss_mean") if key in logged), None)
-    return compare_candidates(groups, cell.metric or own)
-
-
-def _merge_cells(earlier: Sequence[TunedCell], present: Sequence[TunedCell]) -> list[TunedCell]:
-    """Return the earlier cells that no present one replaces, followed by the present ones.
-
-    A cell with an unchanged choice keeps its final runs of seeds that the command does not list.
-    """
-
-    def identify(cell: TunedCell) -> set[object]:
-        # A longer cell has other overrides, but extends the same runs.
-        return {frozenset(cell.overrides), *cell.tuning_runs, *cell.final_runs}
-
-    successors = {name: cell for cell in present for name in identify(cell)}
-    kept = list[TunedCell]()
-    for cell in earlier:
-        successor = next((successors[one] for one in identify(cell) if one in successors), None)
-        if successor is None:
-            kept.append(cell)
-        elif successor.choice.best.values == cell.choice.best.values:
-            successor.final_runs[:] = sorted({*successor.final_runs, *cell.final_runs})
-    return [*kept, *present]
+    if difference := folders.matcher.describe_difference(runs):
+        return f"because its tuning runs differ in more than the tuned keys: {difference}"
+    has_one = len(cell.candidates) == 1
+    only = Choice([Trial(cell.candidates[0].values)])
+    cell.select(only if has_one else choose_candidate(sweep.folder, plan, cell))
+    return ""

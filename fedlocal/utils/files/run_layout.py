@@ -26,6 +26,8 @@ LOCK = ".running"
 METRICS_CSV = "metrics.csv"
 TRACKING_IDS = "tracking.json"
 TENSORBOARD = "tensorboard"
+# All that trackers write.
+TRACKER_FILES = (TRACKING_IDS, TENSORBOARD, "wandb")
 CHECKPOINT = "checkpoint"
 # The error that ended an unfinished run.
 ERROR = "error.txt"

@@ -7,6 +7,7 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
+import fedlocal
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.jobs.run import format_config_label
 from fedlocal.report.command import main as report
@@ -73,16 +74,16 @@ def read_times():
     return {path: path.stat().st_mtime_ns for path in Path("s").glob("[0-9]*/metrics.csv")}
 
 
-def test_a_resume_replaces_lists_and_computes_what_is_missing(cli):
+def test_a_resume_adds_to_the_lists_and_computes_what_is_missing(cli):
     assert "(2 of 2)" in cli(*SWEEP, "seed=0,1", "strategy=fedavg").out
     before = read_times()
-    outcome = cli("resume=s", "seed=1,2", "strategy=fedavg,vrl_sgd")
+    outcome = cli("resume=s", "seed=1,2", "strategy=vrl_sgd")
     assert outcome.code == 0 and before.items() <= read_times().items()
-    assert "(2 of 4, " in outcome.out and "(4 of 4)" in outcome.out
+    assert "(3 of 6, " in outcome.out and "(6 of 6)" in outcome.out
     found = sorted(read_runs("strategy", "seed"))
-    assert found == [*(("fedavg", seed) for seed in (0, 1, 2)), ("vrl_sgd", 1), ("vrl_sgd", 2)]
+    assert found == [(name, seed) for name in ("fedavg", "vrl_sgd") for seed in (0, 1, 2)]
     again = cli("resume=s").out
-    assert "4 of 4 runs are in" in again and again.count("(finished before)") == 1
+    assert "6 of 6 runs are in" in again and again.count("(finished before)") == 1
 
 
 def test_a_resume_writes_the_report_only_if_it_has_changed(cli):
@@ -98,8 +99,7 @@ def test_a_resume_writes_the_report_only_if_it_has_changed(cli):
     assert is_drawn_by()
     report(["s", "--percent"])
     assert is_drawn_by() and len(pd.read_csv("s/summary.csv")) == 3
-    Path("s/0").rename("moved")
-    assert is_drawn_by() and len(pd.read_csv("s/summary.csv")) == 2
+    assert is_drawn_by("without.seed=0") and len(pd.read_csv("s/summary.csv")) == 2
 
 
 def test_an_added_job_is_named_by_what_tells_it_from_the_stored_runs(cli):
@@ -121,24 +121,22 @@ def test_an_edit_stops_the_sweep_and_only_its_jobs_run_again(cli, edit):
     assert "other code" in cli("resume=s").refused
 
 
-def test_the_stale_run_of_a_dropped_value_is_named(cli, edit, capsys):
+def test_a_rerun_covers_the_values_of_earlier_commands(cli, edit):
     assert cli(*SWEEP, "strategy=mine.Mine", "lr=0.1,0.05").code == 0
+    assert cli("resume=s", "strategy=fedavg").code == 0
+    before = read_runs("params_sha256")
     edit()
-    outcome = cli("resume=s", "lr=0.05", "checkpoint.rerun_stale=true")
-    old, new = pd.read_csv("s/summary.csv")["code"]
-    note = f"mine.py has changed since run 0 (code={old}); resume=DIR"
-    assert old != new and note in outcome.out
-    Path("s/0").rename("s/2")
-    report(["s"])
-    assert [*pd.read_csv("s/summary.csv")["code"]] == [new, old]
-    assert f"since run 2 (code={old})" in capsys.readouterr().out
+    assert cli("resume=s", "lr=0.05", "checkpoint.rerun_stale=true").code == 0
+    is_same = [old == new for old, new in zip(before, read_runs("params_sha256"), strict=True)]
+    assert is_same == [False, False, True, True] and "code" not in pd.read_csv("s/summary.csv")
 
 
 def test_a_method_that_does_not_use_the_edited_file_has_no_version(cli, edit):
     assert cli(*SWEEP, "strategy=fedavg,mine.Mine", "seed=0").code == 0
     edit()
-    assert cli("resume=s", "seed=1").code == 0
-    groups = pd.read_csv("s/groups.csv")
+    assert cli(*SWEEP[:-1], "strategy=fedavg,mine.Mine", "seed=1", "hydra.sweep.dir=t").code == 0
+    report(["s", "t", "--out", "both"])
+    groups = pd.read_csv("both/groups.csv")
     assert [*groups["n"]] == [2, 1, 1] and [*groups["code"].isna()] == [True, False, False]
 
 
@@ -191,10 +189,12 @@ def test_started_jobs_keep_their_settings_unless_the_command_is_repeated(cli):
     given = *SWEEP, *write_experiment("lr: 0.3")
     assert cli(*given, "seed=0").code == 0
     write_experiment("lr: 0.5")
-    said = cli("resume=s", "seed=0,1", "rounds=2").out
+    said = cli("resume=s", "seed=0,1", "rounds=2", "without.rounds=1").out
     assert "experiment/e.yaml has changed (lr: 0.3 -> 0.5" in said and "hydra.sweep.dir=" in said
-    assert read_runs("seed", "lr", "round") == [(0, 0.3, 2), (1, 0.5, 2)]
-    assert cli(*given, "seed=0").code == 0 and read_runs("seed", "lr")[2] == (0, 0.5)
+    assert read_runs("seed", "lr", "round")[:2] == [(0, 0.3, 2), (1, 0.5, 2)]
+    assert cli(*given, "seed=0,1", "rounds=2").code == 0
+    assert pd.read_csv("s/groups.csv").n.tolist() == [2]
+    assert {run.get_setting("lr") for run in fedlocal.read_runs([Path("s")])} == {"0.5"}
 
 
 def test_a_changed_variable_of_the_environment_makes_another_job(cli, monkeypatch):

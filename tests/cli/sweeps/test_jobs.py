@@ -4,8 +4,7 @@ from itertools import product
 
 from omegaconf import OmegaConf
 
-from fedlocal.cli.sweeps.jobs import _find_duplicate_jobs
-from fedlocal.cli.sweeps.keys import drop_target_from_builtin_jobs
+from fedlocal.cli.sweeps.keys import drop_target_from_builtin_jobs, find_duplicate_jobs
 
 
 def test_jobs_that_differ_in_numbers_are_composed_once_to_find_copies():
@@ -18,7 +17,7 @@ def test_jobs_that_differ_in_numbers_are_composed_once_to_find_copies():
 
     seeds = [f"seed={seed}" for seed in range(100)]
     jobs = [*product(["strategy=reads", "strategy=ignores"], ["H=1", "H=2"], seeds)]
-    assert _find_duplicate_jobs(jobs, set(), compose)[0].keys() == {*range(300, 400)}
+    assert find_duplicate_jobs(jobs, set(), compose)[0].keys() == {*range(300, 400)}
     assert len(composed) == 2
 
 

@@ -5,7 +5,6 @@ import json
 import pytest
 
 from fedlocal import read_runs
-from fedlocal.cli.sweeps import keys as sweep_keys
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.utils.files.reading import read_json
 from hydra_plugins.fedlocal_sweeps import LocalLauncher
@@ -155,8 +154,8 @@ def test_iid_runs_once_beside_dirichlet(cli, shell, here, launcher):
 
 def list_last_inexact_value(override):
     if not override.is_sweep_override():
-        return [override.input_line]
-    return [f"{override.key_or_group}={[*override.sweep_string_iterator()][-1]}"]
+        return [override.input_line.partition("=")[2]]
+    return [*override.sweep_string_iterator()][-1:]
 
 
 @pytest.mark.parametrize(
@@ -165,13 +164,14 @@ def list_last_inexact_value(override):
 )
 def test_an_inexact_value_of_format_6_is_the_exact_one(cli, here, monkeypatch, key, values, exact):
     with monkeypatch.context() as patch:
-        patch.setattr(sweep_keys, "list_values", list_last_inexact_value)
+        patch.setattr("fedlocal.cli.sweeps.values.list_values", list_last_inexact_value)
         patch.setattr("fedlocal.jobs.provenance.FORMAT", 6)
         assert cli(*QUICK, f"{key}={values}").code == 0
     summary = read_json(path := here / "s/0/summary.json")
     assert float(summary["overrides"][-1].partition("=")[2]) != float(exact)
     path.write_text(json.dumps(summary | {"format": 6}))
-    (here / "s/0/SHA256SUMS").unlink()
+    for name in ("0/SHA256SUMS", "plan.json"):
+        (here / "s" / name).unlink()
     job = [*QUICK[1:-1], f"{key}={float(exact)}"]
     assert "1 of 2 runs are in s" in cli(*QUICK, job[-1], "seed=1,0").out
     assert [group.size for group in group_runs(read_runs([here / "s"]))] == [2]
@@ -202,15 +202,16 @@ def test_a_typed_nested_choice_that_no_option_has_is_an_error(plan):
 
 def test_a_refused_setting_does_not_spoil_later_resumes(cli, here):
     assert cli(*QUICK, "strategy=fedavg,vrl_sgd").code == 0
-    record = (here / "s/multirun.yaml").read_bytes()
+    record = (here / "s/plan.json").read_bytes()
     messages = {
+        "lr=-1": "lr must be",
         "evaluate.evry=3": "there is no key evaluate.evry",
         "evaluate.every=-3": "evaluate.every and evaluate.batch_size must be >= 1",
     }
     for setting, message in messages.items():
         refused = cli("resume=s", setting)
         assert refused.code == 2 and message in refused.err
-        assert (here / "s/multirun.yaml").read_bytes() == record
+        assert (here / "s/plan.json").read_bytes() == record
     assert cli("resume=s").code == 0
 
 
@@ -218,7 +219,7 @@ def test_a_sweep_keeps_the_settings_that_its_failed_jobs_trained_with(cli, here)
     (here / "stopper.py").write_text(STOPPER)
     assert cli(*QUICK, "seed=0,1", "+callbacks.own._target_=stopper.Stopper").code == 0
     (here / "stop").touch()
-    failed = cli("resume=s", "rounds=4")
+    failed = cli("resume=s", "rounds=4", "without.rounds=1")
     assert all(f"job {job} (seed={job}): LookupError: no tea" in failed.err for job in (0, 1))
     (here / "stop").unlink()
     assert cli("resume=s").code == 0

@@ -39,7 +39,7 @@ def test_one_more_seed_value_and_method(cli, here, launcher):
     found = runs(here, "strategy", "H", "seed")
     assert (found[0], found[1]) == (("local_sgd", 1, 0), ("local_sgd", 2, 0))
     assert len({*found.values()}) == len(found) == 5
-    assert "1 of 4 runs are in sweep" in outcome.out and "in the report: 0 (H=1)" in outcome.out
+    assert "2 of 5 runs are in sweep already; this command adds 3, reuses 2 and" in outcome.out
     before = written(here)
     assert cli("resume=sweep").code == 0 and written(here) == before
 
@@ -50,18 +50,20 @@ def test_finished_runs_go_on_to_the_bits_of_longer_ones(cli, summary, here):
     assert outcome.code == 0, outcome.err
     whole = summary(*SWEEP[1:-1], "H=2", "steps=60")
     assert runs(here, "seed", "params_sha256")[0] == (0, whole["params_sha256"])
-    assert sorted(runs(here, "seed", "round").values()) == [(0, 30), (1, 30)]
+    assert sorted(runs(here, "seed", "round").values()) == [(0, 25), (0, 30), (1, 30)]
+    assert "adds 1, reuses 1 and extends 1" in outcome.out
 
 
 def test_two_lengths_are_two_runs(cli, here):
     assert cli(*SWEEP, "H=2", "steps=4").code == cli(*SWEEP, "H=2", "steps=8,4").code == 0
-    assert runs(here, "round") == {0: (2,), 2: (4,)}
+    assert runs(here, "round") == {0: (4,), 2: (2,)}
 
 
-def test_a_large_checkpoint_is_not_kept(cli, here, monkeypatch):
+def test_a_run_without_its_large_checkpoint_is_not_extended(cli, here, monkeypatch):
     monkeypatch.setattr("fedlocal.jobs.run.MAX_KEPT_CHECKPOINT_BYTES", 100)
     assert cli(*SWEEP, "H=2", "steps=4").code == 0 and not (here / "sweep/0/checkpoint").exists()
-    assert "checkpoint.keep=true" in cli(*SWEEP, "H=2", "steps=8").err
+    assert "adds 1, reuses 1 and extends 0" in cli(*SWEEP, "H=2", "steps=8").out
+    assert runs(here, "round") == {0: (2,), 1: (4,)}
 
 
 def test_a_stacked_job_saves_its_own_states_alone(cli, here):

@@ -5,7 +5,7 @@ import sys
 import pytest
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
-from fedlocal.cli.sweeps.keys import MAX_GRID_POINTS, MAX_JOBS, check_sweep_size
+from fedlocal.cli.sweeps.values import MAX_GRID_POINTS, MAX_JOBS, check_sweep_size
 from fedlocal.settings.errors import ConfigError
 from tests.support import forks
 

@@ -41,6 +41,11 @@ def read_table(stem, *columns):
     return [*table[[*columns]].itertuples(index=False, name=None)]
 
 
+def read_choice():
+    (cell,) = json.loads(Path("s/tuning.json").read_text())["cells"]
+    return cell["choice"]
+
+
 def test_it_equals_two_plain_sweeps_and_a_choice_by_hand(cli):
     grid, rates = ("strategy=fedavg,vrl_sgd", "partition.alpha=0.1,10"), "lr=0.3,0.6,1"
     outcome = cli("-m", *SMALL, *grid, rates, "seed=0,1", "tune=lr", "hydra.sweep.dir=s")
@@ -89,10 +94,14 @@ def test_with_a_target_the_time_on_validation_data_decides(cli):
     assert [(one["config"]["lr"], one["config"]["goal"]["metric"]) for one in finals] == [
         (0.5, "test_accuracy")
     ] * 2
-    assert "has been tuned with goal.target=0.7" in cli("resume=s", "goal.target=0.6").refused
     report(["s", "--table", "t.md", "--bandwidth", "1Mbit"])
     table = Path("t.md").read_text(encoding="utf-8")
     assert "seconds to 0.7" in table and "the times of the sweep's own clock" in table
+    # The curves hold a nearer target, and a farther one needs more rounds.
+    assert "adds 0, reuses 3 and extends 0" in cli("resume=s", "goal.target=0.6").out
+    assert read_choice()["criterion"]["target"] == 0.6
+    assert ", reuses 0 and extends 1" in cli("resume=s", "goal.target=0.8").out
+    assert read_choice()["criterion"]["target"] == 0.8
 
 
 def test_it_grows_and_a_former_choice_leaves_the_reports(cli, capsys):
@@ -103,20 +112,21 @@ def test_it_grows_and_a_former_choice_leaves_the_reports(cli, capsys):
     before = {path: path.stat().st_mtime_ns for path in Path("s").glob("*/metrics.csv")}
     assert cli("resume=s", "lr=0.001,0.01,0.3,1e30", "seed=0").code == 0
     assert len(before) == 4 and all(path.stat().st_mtime_ns == at for path, at in before.items())
-    assert read_table("groups", "lr", "n", "caveats") == [(0.3, 1, "")]
+    assert read_table("groups", "lr", "n", "caveats") == [(0.3, 2, "")]
     table = Path("s/groups.md").read_text()
     report(["s"])
     assert Path("s/groups.md").read_text() == table and "1e+30: diverged" in capsys.readouterr().out
     assert cli("resume=s", "lr=0.001,0.01").out.count("(finished before)") == 2
-    assert cli("resume=s", "strategy=vrl_sgd").code == 0
+    assert read_table("groups", "lr") == [(0.3,)]
+    assert cli("resume=s", "strategy=vrl_sgd", "without.lr=0.3,1e30").code == 0
     assert read_table("groups", "strategy", "lr") == [("local_sgd", 0.01), ("vrl_sgd", 0.01)]
     assert "holds a tuned sweep" in cli("resume=s", "tune=null").refused
 
 
 def test_a_longer_sweep_extends_both_stages(cli):
     assert cli(*TUNE, "lr=0.01,0.1").code == 0 and cli("resume=s", "rounds=3").code == 0
-    assert [one["round"] for one in read_summaries()] == [3, 3, 3]
-    assert read_table("groups", "lr", "round") == [(0.1, 3)]
+    assert [one["round"] for one in read_summaries()] == [3, 3, 3, 2, 2, 2]
+    assert read_table("groups", "lr", "round") == [(0.1, 2), (0.1, 3)]
 
 
 def test_a_new_choice_keeps_the_order_of_the_rows(cli):
@@ -131,7 +141,7 @@ def test_a_cell_with_a_failed_job_waits_and_an_edit_stops_both_stages(cli, here,
     (here / "mine.py").write_text(MINE)
     outcome = cli(*TUNE, "strategy=fedavg,mine.Mine", "lr=0.01,0.1")
     assert outcome.code == 1 and "because tuning job 2 has no result" in outcome.err
-    assert read_table("groups", "strategy") == [("fedavg",)]
+    assert read_table("groups", "strategy", "n") == [("fedavg", 1), ("mine.Mine", 0)]
     monkeypatch.delenv("FAILS_AT")
     assert cli("resume=s").code == 0 and len(read_table("groups", "strategy")) == 2
     (here / "mine.py").write_text(MINE.replace("FAILS_AT", "OTHER"))

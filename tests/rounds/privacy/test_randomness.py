@@ -232,9 +232,9 @@ def test_only_the_checkpoint_has_the_key(cli, here, keys, privacy):
     assert not reveals("".join(one.out + one.err for one in outcomes).encode(), keys)
     files = {file: file.read_bytes() for file in here.rglob("*") if file.is_file()}
     holders = [file for file, content in files.items() if reveals(content, keys)]
-    assert sorted(holders) == [here / f"s/{job}/checkpoint/state.pt" for job in "01"]
-    first, second = ([key for key in keys if reveals(files[one], [key])] for one in holders)
-    assert len(first) == len(second) == 1 and first != second
+    assert sorted(holders) == [here / f"s/{job}/checkpoint/state.pt" for job in "0123"]
+    held = [[key for key in keys if reveals(files[one], [key])] for one in holders]
+    assert len({key for (key,) in held}) == 4
 
     for pattern in ("*.wandb", "mlflow.db", "events.out.tfevents.*"):
         record = b"".join(content for file, content in files.items() if file.match(pattern))

@@ -13,6 +13,7 @@ import pandas as pd
 import pytest
 
 from fedlocal.jobs import provenance
+from fedlocal.report.command import main as report
 from fedlocal.runs.record.record import load_record
 from fedlocal.settings.errors import ConfigError
 from tests.support.flower.saved_models import run_flower
@@ -288,10 +289,16 @@ def test_a_table_separates_runs_of_other_code(project):
     apply_edit(EDITS["comment"])
     assert "differ" not in project("sweep", "hooks", 1, "seed=1")[1]
     apply_edit(EDITS["import of an import"])
-    assert "the runs differ in tools/numbers.py" in project("sweep", "hooks", 1, "seed=2")[1]
-    assert pd.read_csv("run/groups.csv").code.nunique() == 2
-    assert project("sweep", "hooks", 1, "seed=0,1 checkpoint.strict=false")[0] == ""
-    assert len(pd.read_csv("run/groups.csv")) == 1
+    assert "other code: tools/numbers.py" in project("sweep", "hooks", 1, "seed=2")[0]
+    Path("run").rename("earlier")
+    project("sweep", "hooks", 1, "seed=2")
+    report(["earlier", "run", "--out", "both"])
+    assert "the runs differ in tools/numbers.py" in Path("both/groups.md").read_text()
+    assert pd.read_csv("both/groups.csv").code.nunique() == 2
+    Path("run").rename("later")
+    Path("earlier").rename("run")
+    assert project("sweep", "hooks", 1, "seed=2 checkpoint.strict=false")[0] == ""
+    assert pd.read_csv("run/groups.csv").n.tolist() == [3]
 
 
 def test_a_table_names_runs_that_changed_midway(project):
@@ -389,6 +396,8 @@ def test_a_table_only_counts_the_changes_of_private_runs(private_project):
     private_project("sweep", "slots", 1, PRIVATE)
     apply_edit(EDITS["import in a function"])
     Path("settings.txt").write_text("seed=1 lr=0.1 batch_size=4")
+    Path("run").rename("earlier")
     private_project("sweep", "slots", 1, PRIVATE)
-    table = Path("run/summary.md").read_text()
+    report(["earlier", "run", "--out", "both"])
+    table = Path("both/summary.md").read_text()
     assert "differ in 1 item of a private record" in table and "late.py" not in table
