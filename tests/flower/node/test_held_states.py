@@ -21,6 +21,7 @@ from fedlocal.flower.server_app import app as server_app
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs import driver
 from fedlocal.runs.warnings_file import read_warnings
+from fedlocal.settings.errors import ConfigError
 from tests.support.choices import sample
 from tests.support.flower import rig
 from tests.support.flower.forked_engine import forked_engines  # noqa: F401 - a fixture
@@ -33,7 +34,7 @@ from tests.support.flower.one_worker import (
     run_on_workers,
 )
 from tests.support.problems import ragged
-from tests.support.strategies_in_conf import strategy_of
+from tests.support.strategies_in_conf import NAMES, strategy_of
 
 pytestmark = pytest.mark.extended
 
@@ -56,6 +57,29 @@ def saved_rounds(monkeypatch):
 @pytest.mark.parametrize("seed", [*range(7, 14), *sample(range(14, 35), 1)])
 def test_crashes_at_random_moments_change_no_bit(seed, tmp_path, monkeypatch):
     check_random_crashes(seed, tmp_path, monkeypatch, "cpu")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "setting",
+    [
+        *(f"strategy={name}" for name in NAMES),
+        "strategy=scaffold evaluate.clients=true checkpoint.best=train_loss",
+        "strategy=ditto evaluate.clients=true checkpoint.best=local_loss checkpoint.mode=max",
+        "strategy=scaffold diagnostics=true",
+        "strategy=scaffold attack=sign_flip availability=markov",
+        "strategy=fedavg uplink=topk mixing=krum K=12 participation=0.7 faults=dropout",
+    ],
+)
+def test_holding_changes_no_bit_of_any_method(setting, tmp_path, monkeypatch):
+    monkeypatch.setattr("fedlocal.vectors.running_sums.MAX_STACK_ELEMENTS", 10)
+    line = f"{SMALL} rounds=3 checkpoint.every=2 {setting}"
+    try:
+        run_on_workers(tmp_path / "every", line, nodes=2, workers=2)
+    except (ValueError, ConfigError) as refusal:
+        pytest.skip(f"refused with these settings: {refusal}")
+    run_on_workers(tmp_path / "held", line, nodes=2)
+    assert_same_results(tmp_path / "held", tmp_path / "every")
 
 
 def test_the_files_have_the_last_two_checkpoints_only(tmp_path, saved_rounds):
