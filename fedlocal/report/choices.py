@@ -1,15 +1,8 @@
-"""The choice of a hyperparameter's value, and its record in the folder of a tuned sweep."""
+"""The choice of a hyperparameter's value, with the results of its candidates."""
 
-import json
-from collections.abc import Sequence
 from math import inf
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from fedlocal.migrations import FORMAT, read_stored
-from fedlocal.utils.files.reading import wrap_parse_errors
-from fedlocal.utils.files.run_layout import TUNING
-from fedlocal.utils.files.writing import write_atomically
 from fedlocal.utils.text import is_number
 
 
@@ -82,61 +75,3 @@ class Choice(NamedTuple):
             return False, False, -inf, -inf
         seconds = inf if trial.seconds is None else trial.seconds
         return True, trial.is_near_budget, -seconds, self.criterion.sign * trial.score
-
-
-class TunedCell(NamedTuple):
-    """A cell of a sweep whose values have been chosen.
-
-    Attributes:
-        overrides: Its overrides, without the tuned keys and the seed.
-        choice: Its candidates.
-        tuning_runs: The folders of the runs that decided, by their numbers.
-        final_runs: The folders of its runs with the chosen values and the stated seeds.
-    """
-
-    overrides: list[str]
-    choice: Choice
-    tuning_runs: list[int]
-    final_runs: list[int]
-
-
-class TuningRecord(NamedTuple):
-    """The content of tuning.json.
-
-    Attributes:
-        keys: The tuned keys.
-        cells: The cells whose final runs reports show.
-    """
-
-    keys: Sequence[str]
-    cells: Sequence[TunedCell]
-
-    def index_choices(self) -> dict[str, Choice]:
-        """Return the choice of each final run, by the name of its folder."""
-        return {str(number): cell.choice for cell in self.cells for number in cell.final_runs}
-
-
-def save_tuning_record(sweep_folder: Path, record: TuningRecord) -> None:
-    """Write the record of a tuned sweep."""
-    text = json.dumps({"format": FORMAT} | _to_plain(record), indent=1)
-    write_atomically(sweep_folder / TUNING, f"{text}\n")
-
-
-def load_tuning_record(sweep_folder: Path) -> TuningRecord | None:
-    """Return the record of a tuned sweep; None for any other folder."""
-    if not (path := sweep_folder / TUNING).is_file():
-        return None
-
-    def parse_choice(trials: list[Any], criterion: Any) -> Choice:
-        return Choice([Trial(**one) for one in trials], criterion and Criterion(**criterion))
-
-    with wrap_parse_errors(path, "the record of a tuning", "remove it, and resume the sweep"):
-        stored = read_stored("tuning", path)
-        cells = [one | {"choice": parse_choice(**one["choice"])} for one in stored["cells"]]
-        return TuningRecord(stored["keys"], [TunedCell(**one) for one in cells])
-
-
-def _to_plain(value: Any) -> Any:
-    if isinstance(value, tuple) and (fields := getattr(value, "_fields", None)):
-        return dict(zip(fields, map(_to_plain, value), strict=True))
-    return [*map(_to_plain, value)] if isinstance(value, list) else value

@@ -89,9 +89,9 @@ def _choose_again(sweep: PlannedSweep, cell: Cell, job: Job, point: Point) -> li
         trials[number] = run
     if not all(one.tuning_runs for one in cell.candidates):
         return sweep.list_jobs(replace(cell, choice=None))
-    choice = compare_tuning_runs(trials, sweep.plan, cell)
-    winner = cell.candidates[choice.trials.index(choice.best)]
-    return sweep.list_jobs(replace(cell, choice=choice, final_runs=winner.final_runs))
+    cell = replace(cell)
+    cell.select(compare_tuning_runs(trials, sweep.plan, cell))
+    return sweep.list_jobs(cell)
 
 
 def _describe_run(run: FinishedRun) -> list[Job]:

@@ -21,7 +21,7 @@ from fedlocal.report.selection.baselines import DERIVED_KEYS
 from fedlocal.report.selection.columns import FOLD
 from fedlocal.report.selection.gaps import Gap
 from fedlocal.report.selection.groups import Caveat
-from fedlocal.report.settings import STRATEGY, Settings, format_setting_value
+from fedlocal.report.settings import Settings, format_setting_value
 from fedlocal.settings.errors import COMPOSITION_ERRORS
 from fedlocal.settings.known_keys import MATCHED_JOBS, Role, has_role
 from fedlocal.settings.overrides import (
@@ -33,9 +33,7 @@ from fedlocal.settings.overrides import (
 )
 from fedlocal.settings.per_strategy import (
     get_setting_key,
-    parse_strategy_setting,
     select_own_overrides,
-    select_strategy_overrides,
 )
 from fedlocal.utils.files.run_layout import ERROR, FAILED, PLAN, SUMMARY, SWEEP
 
@@ -91,16 +89,12 @@ class PlannedSweep:
         return self.runs.get(number)
 
     def is_displaced(self, number: int) -> bool:
-        """Return whether a folder holds a finished run of another length than its job asks for."""
+        """Return whether a folder holds a finished run that ends elsewhere than its job."""
         run, job = self.runs.get(number), self.plan.jobs.get(number)
         # A plan that was derived from its runs has no lengths of its own.
         if run is None or job is None or is_unfinished(run) or self.plan.command is not None:
             return False
-        # A run also stores each setting of its own strategy under the plain key.
-        given = select_strategy_overrides(job.overrides, run.get_setting(STRATEGY))
-        own = [one.ordinary_override for one in map(parse_strategy_setting, given) if one]
-        lengths = format_length([*given, *own]), format_length(run.summary.get("overrides", ()))
-        return lengths[0] != lengths[1] and "${" not in str(lengths)
+        return not job.is_served_by(run.summary.get("overrides", ()), is_finished=True)
 
     def list_jobs(self, cell: Cell) -> list[Job]:
         """Return the final jobs of a cell, or one entry for a cell that has none."""

@@ -79,6 +79,16 @@ def test_a_tuned_sweep_chooses_as_a_short_one_does(cli):
     assert found == short != long
 
 
+def test_the_first_table_can_be_printed_after_a_sweep_was_extended(cli):
+    given = [*RUN, "strategy=fedavg,vrl_sgd", "H=2", "lr=0.1,0.3,1", "tune=lr", "tune_seeds=1"]
+    assert cli(*given, "steps=4", "hydra.sweep.dir=s").code == 0
+    first = read_results("s/groups.csv")
+    assert cli("resume=s", "steps=16").code == 0
+    assert sorted(read_columns("s/groups.csv", "steps n")) == ["16,1", "16,1", "4,1", "4,1"]
+    report(["s", "--at", "steps=4", "--out", "o"])
+    pd.testing.assert_frame_equal(read_results("o/groups.csv"), first, check_like=True)
+
+
 def test_seconds_are_read_as_under_a_budget(cli):
     given = [*RUN, "H=1,4", "rounds=8"]
     budget = "goal.metric=sim_seconds", "goal.target=0.5"

@@ -52,6 +52,7 @@ def grown(cli, here, monkeypatch):
         added = "muloco" if first == "diloco" else "fedavg"
         outcome = cli(*SWEEP, *settings, f"strategy={first},{added}", "rounds=4")
         assert outcome.code == 0, outcome.err
+        assert cli("resume=sweep", "without.rounds=2").code == 0
         return here / "sweep"
 
     return grow

@@ -8,7 +8,7 @@ import pytest
 from fedlocal.report import folder as report_folder
 from fedlocal.report import write
 from fedlocal.report.command import main as report
-from fedlocal.report.plan import Block, Project, load_plan, save_plan
+from fedlocal.report.plan import Block
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, cells
 from tests.support.report.plans import HandMadeSweep, read_columns
@@ -223,9 +223,6 @@ def test_a_stale_run_is_judged_by_the_code_of_its_own_project(cli, here, monkeyp
     monkeypatch.chdir("first")
     assert cli("-m", *RUN, "strategy=fedavg,mine.Mine", "hydra.sweep.dir=s").code == 0
     monkeypatch.chdir(here)
-    plan = load_plan(Path("first/s"))
-    plan.project = Project(str(here / "first"), "s", {"mine.py": ""})
-    save_plan(Path("first/s"), plan)
     shutil.copytree("first", "copy")
     for edited, other in ("copy", "first"), ("first", "copy"):
         Path(edited, "mine.py").write_text(code.format("2\nraise SystemExit"))
