@@ -182,7 +182,7 @@ def format_length(overrides: Iterable[str]) -> str:
     >>> format_length(["steps=60", "H=5", "rounds=9"]), format_length(["H=5"])
     ('rounds=9 steps=60', '')
     """
-    stated = dict(one.lstrip("+").partition("=")[::2] for one in overrides)
+    stated = {override_key(one): one.partition("=")[2] for one in overrides}
     return " ".join(f"{key}={stated[key]}" for key in LENGTH_KEYS if key in stated)
 
 

@@ -137,7 +137,7 @@ def _take_earlier_interval(cfg: DictConfig, overrides: Sequence[str], files: Opt
     formula = "" if length is None else str(flatten_unresolved(cfg).get(INTERVAL_KEY))
     if "${rounds}" in formula and INTERVAL_KEY not in map(override_key, overrides):
         others = [one for one in overrides if override_key(one) not in ("rounds", "steps")]
-        shorter, _ = _compose_settings([*others, *length.split()], files, [])
+        shorter, _ = _compose_settings([*others, *str(length).split()], files, [])
         rounds = select_value(shorter.cfg, "rounds"), select_value(cfg, "rounds")
         if all(type(one) is int and one > 0 for one in rounds):
             cfg.evaluate.every = shorten_interval(formula, Fraction(*rounds))

@@ -190,6 +190,9 @@ def _remove_value(sweep: Sweep, plan: Plan, key: str, text: str) -> None:
         ConfigError: The sweep lacks the value, or cannot do without it.
     """
     line = f"{WITHOUT}{key}={text}"
+    if key == "goal.target" and plan.target and _is_same_value(str(plan.target["target"]), text):
+        plan.target = {}
+        return
     before = deepcopy((plan.blocks, plan.kept))
     for block in plan.blocks:
         name = _find_key(block, key)
@@ -201,6 +204,8 @@ def _remove_value(sweep: Sweep, plan: Plan, key: str, text: str) -> None:
         ]
         if left == texts:
             continue
+        if not left and _is_free(name):
+            left = [None]
         if not left and "." in key and len([*list_option_jobs(block)]) > 1:
             raise ConfigError(f"{line} would leave {key} without a value; give another one too")
         block.values[name] = left

@@ -143,11 +143,11 @@ def run_grid_sweep(sweep: Sweep, launcher: Launcher, plan: Plan, typed: Block | 
     """Check a plan's jobs before the first of them starts, and launch those that are missing."""
     jobs, typed_jobs, notes = dict[Overrides, None](), set[Overrides](), dict[str, None]()
     places = drop_root(sweep.loader.places, Path.cwd())
-    named = dict.fromkeys(one.partition("=")[::2] for one in places)
+    named = {(override_key(one), one.partition("=")[2]) for one in places}
     for block in plan.blocks:
         own, lines = list_jobs(composed := sweep.compose(block), block)
         for cfg in _check_jobs(composed, block, own):
-            named |= dict.fromkeys((key, str(x)) for key, x in flatten_unresolved(cfg).items())
+            named |= {(key, str(value)) for key, value in flatten_unresolved(cfg).items()}
         jobs |= dict.fromkeys(map(tuple, own))
         typed_jobs.update(map(tuple, own) if block is typed else ())
         notes |= dict.fromkeys(lines)

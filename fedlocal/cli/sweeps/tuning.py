@@ -94,7 +94,7 @@ def run_tuned_sweep(
         if cell.choice is not None:
             chosen.update(next(x.final_jobs for x in own if x.values == cell.choice.best.values))
     # In the order of a plain sweep.
-    finals = [*dict.fromkeys([*(job for job in jobs if job in chosen), *sorted(chosen)])]
+    finals = [*dict.fromkeys([*(job for job in jobs if job in chosen), *sorted(chosen, key=list)])]
     work = folders.assign(finals, typed)
     for cell, own in cells:
         _list_candidates(cell, own, folders)

@@ -94,6 +94,7 @@ def test_a_later_value_joins_the_blocks_that_use_its_key(cli):
 def test_keys_that_may_change_replace_their_values(cli):
     assert cli(*ONE_ROUND, "seed=0,1", "checkpoint.every=1").code == 0
     assert "adds 1, reuses 2" in cli("resume=s", "checkpoint.every=2", "seed=2", "device=auto").out
+    assert "adds 0, reuses 3" in cli("resume=s", "without.checkpoint.every=2").out
     assert count_runs() == 3
 
 
@@ -129,6 +130,9 @@ def test_a_later_target_chooses_again_from_the_stored_curves(cli):
     assert cell["choice"]["trials"][1]["seconds"] == reached < rows[-1]["sim_seconds"]
     assert [run.summary["round"] for run in read_runs([Path("s")])] == [30, 30]
     assert Path("s/1/metrics.csv").read_bytes() == before
+    assert cli("resume=s", "without.goal.target=0.5").code == 0
+    (cell,) = json.loads(Path("s/tuning.json").read_text())["cells"]
+    assert cell["choice"]["criterion"]["target"] is None
 
 
 def test_a_cell_of_two_commands_has_the_seeds_of_both(cli):
