@@ -111,7 +111,11 @@ class JobMatcher:
         """Return a value that is equal for the jobs with the same settings."""
         if (settings := self._describe((*job,))) is None:
             return self.spell(job)
-        return _format({key: one for key, one in settings.values.items() if self.counts(key)})
+        # A reference may have another value in the job's other seeds and candidates.
+        references = self.spell([one for one in job if "${" in one])
+        return references | _format(
+            {k: one for k, one in settings.values.items() if self.counts(k)}
+        )
 
     def complete(self, job: Overrides, stored: int | None) -> list[str]:
         """Add a job's interval of evaluations, and the option files as a stored run read them."""

@@ -141,6 +141,11 @@ def test_a_cell_of_two_commands_has_the_seeds_of_both(cli):
     assert list_shown("lr", "seed") == [("0.3", seed) for seed in "012"]
 
 
+def test_a_reference_to_a_tuned_key_is_another_cell_than_its_default(cli):
+    assert cli(*ONE_ROUND, "lr=0.01,0.3", "clip_norm=0.1,'${lr}'", *TUNE).code == 0
+    assert len(json.loads(Path("s/tuning.json").read_text())["cells"]) == 2
+
+
 def test_candidates_of_an_edited_option_file_are_not_compared(cli):
     Path("own/experiment").mkdir(parents=True)
     (file := Path("own/experiment/e.yaml")).write_text("# @package _global_\nbatch_size: 8\n")
