@@ -68,6 +68,16 @@ def delete_report(folder: Path) -> None:
         delete_file(folder / name)
 
 
+def delete_outdated_files(folder: Path, draft: Path) -> list[str]:
+    """Delete the comparison and the page if a draft lists other runs; return their names."""
+    own, name = find_report_files(folder), "summary.csv"
+    is_same = name not in own or hash_file(folder / name) == hash_file(draft / name)
+    outdated = [] if is_same else sorted(own - DEFAULT_FILES)
+    for name in outdated:
+        delete_file(folder / name)
+    return outdated
+
+
 def has_report(folder: Path, content: str) -> bool:
     """Return whether a folder holds all files of a report with this digest, unchanged."""
     own = find_report_files(folder)

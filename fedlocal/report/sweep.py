@@ -67,12 +67,12 @@ def _write_sweep_report(folder: Path, has_remote_jobs: bool) -> None:
             _show_failed_jobs(folder / FAILED)
         return
     report = build_report(study.runs, ReportOptions(gaps=study.gaps))
-    _print_notes([*report.notes, *list_outdated_comparison_notes(report, folder)])
+    _print_notes(report.notes)
     # First the table: the figures take a few seconds.
     show_report(report, folder)
     _show_failed_jobs(folder / FAILED)
     show_winner_command(report)
-    update_report(report, folder)
+    _print_notes([*update_report(report, folder), *list_outdated_comparison_notes(report, folder)])
 
 
 def _print_notes(lines: list[str]) -> None:

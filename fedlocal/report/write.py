@@ -23,7 +23,7 @@ from fedlocal.report.figures.plots import (
     build_client_plot,
     draw_training_curves,
 )
-from fedlocal.report.folder import has_report, replace_report_files
+from fedlocal.report.folder import delete_outdated_files, has_report, replace_report_files
 from fedlocal.report.notes.protocols import note_implied_keys
 from fedlocal.report.ranking import build_answer, build_target_plot, rank_configurations
 from fedlocal.report.report import Report
@@ -91,18 +91,27 @@ def write_report(
             write_html_report(report, draft / "report.html")
 
 
-def update_report(report: Report, output_folder: Path) -> None:
-    """Write a report with the default options, unless the folder holds it already."""
+def update_report(report: Report, output_folder: Path) -> list[str]:
+    """Write a report with the default options, unless the folder holds it already.
+
+    If its runs have changed, the files that options have asked for are deleted, with a note.
+    """
     choices = [group.choices for group in report.groups]
     rows = tabulate_runs(report.runs, report.run_keys), _tabulate_all_rows(report)
     shown = rows, report.target, report.run_table_notes, report.warnings, choices
     times = [read_modification_time(run.folder / SUMMARY) for run in report.runs]
     version = get_version_with_source_hash()
     content = digest_json({"shown": repr(shown), "times": times, "by": version})
-    if not has_report(output_folder, content):
-        with replace_report_files(output_folder, content) as draft:
-            _write_tables(report, draft)
-            _draw_figures(report, draft)
+    if has_report(output_folder, content):
+        return []
+    with replace_report_files(output_folder, content) as draft:
+        _write_tables(report, draft)
+        _draw_figures(report, draft)
+        outdated = delete_outdated_files(output_folder, draft)
+    note = (
+        f"removed {', '.join(outdated)}, as the runs have changed; see fedlocal-report"
+    )
+    return [note] * bool(outdated)
 
 
 def list_outdated_comparison_notes(report: Report, output_folder: Path) -> list[str]:

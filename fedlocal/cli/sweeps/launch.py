@@ -31,7 +31,8 @@ def save_sweep_record(sweep: Sweep, plan: Plan, grid: Sequence[Overrides]) -> No
     values = Counter(key for key, _ in {pair for job in given for pair in job.items()})
     # A key that only one method has says no more than the method.
     partial = (key for key in values if "." not in key and any(key not in job for job in given))
-    varying = {*partial, *(key for key, count in values.items() if count > 1)} - {MATCHED_JOBS}
+    listed = (override_key(x) for one in plan.blocks for x, own in one.values.items() if own[1:])
+    varying = {*partial, *listed, *(key for key in values if values[key] > 1)} - {MATCHED_JOBS}
     OmegaConf.update(stored, VARYING_KEY, sorted(varying), force_add=True)
     write_atomically(sweep.folder / SWEEP, OmegaConf.to_yaml(stored))
 

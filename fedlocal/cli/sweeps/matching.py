@@ -77,7 +77,10 @@ class JobMatcher:
         with suppress(ValueError):
             if (self.locate(number) / ORIGIN).is_file():
                 self.runs[number] = StoredRun(self.locate(number), self._sweep.loader.places)
-        family = self.spell_family(self._plan.jobs[number].overrides)
+        job = self._plan.jobs[number]
+        if number in self.runs:
+            job.defaults = self._list_defaults(self.runs[number].final) | job.defaults
+        family = self.spell_family(job.overrides)
         self._by_family.setdefault(family, []).append(number)
         seed = self.runs[number].final["seed"] if number in self.runs else None
         self._by_seed.setdefault(seed, []).append(number)
@@ -146,14 +149,19 @@ class JobMatcher:
     def _describe_job(self, job: tuple[str, ...], stored: int | None = None) -> JobSettings | None:
         if (cfg := self._sweep.compose_job(self.complete(job, stored))) is None:
             return None
-        values, defaults = resolve_settings(cfg, 1), dict[str, Any]()
+        defaults = self._list_defaults(values := resolve_settings(cfg, 1))
+        unread = find_unused_lr_and_step_settings(cfg)
+        values = {key: value for key, value in values.items() if key not in unread} | defaults
+        return JobSettings(read_composed_config(cfg, cfg.hydra), values, defaults)
+
+    def _list_defaults(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the defaults that a user's functions have for the plan's keys that a job lacks."""
+        defaults = dict[str, Any]()
         for key in sorted(self._nested - values.keys()):
             group, _, name = key.rpartition(".")
             if name in (own := self._read_defaults(group, values.get(f"{group}.{TARGET}"))):
                 defaults[key] = own[name]
-        unread = find_unused_lr_and_step_settings(cfg)
-        values = {key: value for key, value in values.items() if key not in unread} | defaults
-        return JobSettings(read_composed_config(cfg, cfg.hydra), values, defaults)
+        return defaults
 
     def list_similar(self, job: Overrides) -> Iterator[int]:
         """Yield the folders whose jobs may differ from a job in nothing but their end."""

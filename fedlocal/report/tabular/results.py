@@ -436,7 +436,10 @@ def describe_tuning(report: Report) -> list[str]:
     keys = " and ".join(names.format_keys(report.tuned_keys).values())
     seeds = " on other seeds" * report.has_tuning_runs
     notes = [f"Each result uses the {keys} with {', or '.join(map(describe, criteria))}{seeds}."]
-    if not all(choice.criterion for group in report.groups for choice in group.choices):
+    choices = [choice for group in report.groups for choice in group.choices]
+    if any(x.criterion and x.criterion.target and x.best.seconds is None for x in choices):
+        notes.append("Where no candidate reached the target, the best score has decided.")
+    if not all(choice.criterion for choice in choices):
         notes.append("Some results had only one candidate, and are not tuned.")
     if not report.has_tuning_runs and any(is_test_metric(one.metric) for one in criteria):
         notes.append("This selection used test examples, so the results are optimistically biased.")

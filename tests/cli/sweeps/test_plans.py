@@ -117,6 +117,8 @@ def test_a_further_tuned_key_reuses_the_runs_of_its_present_value(cli, mine):
     record = json.loads(Path("s/tuning.json").read_text())
     assert record["keys"] == ["lr", "strategy.mu"]
     assert [len(cell["choice"]["trials"]) for cell in record["cells"]] == [2, 4]
+    assert "strategy.mu=1 " in outcome.out and "the lr and mu with" in outcome.out
+    assert pd.read_csv("s/groups.csv")["strategy.mu"].tolist()[1] == 0.1
 
 
 def test_a_later_target_chooses_again_from_the_stored_curves(cli):

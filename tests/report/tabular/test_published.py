@@ -95,11 +95,18 @@ def test_a_sweep_ends_with_the_published_values_and_the_differences(cli, here, r
     assert "<b>shuffled" not in (here / "s/report.html").read_text()
 
 
-def test_a_comparison_that_predates_new_runs_is_named(cli, recipe, capsys):
+def test_a_comparison_that_predates_a_revision_is_removed(cli, here, recipe, capsys):
     assert "older" not in cli("-m", *recipe, "seed=0", "rounds=1", "hydra.sweep.dir=s").err
     report(["s", "--compare", "strategy"])
     assert "older" not in capsys.readouterr().err
-    assert "comparison.* are older than some of the runs" in cli("resume=s", "rounds=2").err
+    assert "removed" not in cli("resume=s").err and (here / "s/comparison.tex").exists()
+    for revision in ("rounds=2", "without.rounds=2"):
+        assert "removed comparison.csv, " in cli("resume=s", revision).err
+        assert not [*here.glob("s/comparison.*")]
+        report(["s", "--compare", "strategy"])
+    assert cli(*recipe, "strategy=fedavg", "seed=1", "rounds=1", "hydra.run.dir=s/more").code == 0
+    report(["s"])
+    assert "comparison.* are older than some of the runs" in capsys.readouterr().err
 
 
 def test_a_changed_setting_replaces_the_difference(cli, here, recipe):
