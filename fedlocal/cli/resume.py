@@ -4,6 +4,7 @@ Of a distributed run, only rank 0 reads the folder. torch is imported only in th
 """
 
 import os
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -15,12 +16,11 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.cli.failures import print_notice
-from fedlocal.cli.project import check_working_directory, describe_project, drop_root, enter_root
 from fedlocal.jobs.provenance import has_rounds, load_origin
 from fedlocal.jobs.stored_settings import locate_stored_run
 from fedlocal.migrations import upgrade
 from fedlocal.report.plan import LENGTH_KEYS, Project, load_plan
-from fedlocal.report.project import find_root
+from fedlocal.report.project import check_working_directory, describe_project, drop_root, find_root
 from fedlocal.settings.errors import ConfigError, format_error_line
 from fedlocal.settings.overrides import (
     FOLDER_KEYS,
@@ -116,7 +116,7 @@ def _expand_resume_argument(resume: str, added: list[str]) -> list[str]:
         stored = [one for one in stored if plan is None or is_hydra_override(one)]
         if (root := find_root(folder, project)) is None:
             check_working_directory(folder, project)
-        enter_root(root or Path.cwd())
+        _enter_root(root or Path.cwd())
         place = Path(project.inside or folder)
         # Trackers group the jobs by the last two parts of the path, as it was given.
         is_given = len(place.parts) == 1 and place.resolve() == folder.resolve()
@@ -126,7 +126,7 @@ def _expand_resume_argument(resume: str, added: list[str]) -> list[str]:
         stored, project = _read_command(folder / HYDRA_RECORDS / "hydra.yaml")
         has_files = all(map(os.path.exists, project.files)) or not os.path.isdir(project.root)
         # A run compares the contents of its files itself.
-        enter_root(find_root(folder, project) or (Path.cwd() if has_files else Path(project.root)))
+        _enter_root(find_root(folder, project) or (Path.cwd() if has_files else Path(project.root)))
         added += [f"hydra.run.dir={quote_for_hydra(folder)}", "hydra.mode=RUN"]
         # A job that has failed before its first checkpoint reads the present files.
         if (folder / ORIGIN).is_file() and (has_rounds(folder) or not (folder / ERROR).exists()):
@@ -150,6 +150,15 @@ def _expand_resume_argument(resume: str, added: list[str]) -> list[str]:
     ]
     placed += [(order.index(override_key(one)), one) for one in added]
     return [one for _, one in sorted(placed, key=itemgetter(0))]
+
+
+def _enter_root(root: Path) -> None:
+    """Make a project's folder the working directory, and the source of the user's modules."""
+    if root != (former := Path.cwd()):
+        print_notice(f"code and data come from {root}")
+        if str(former) in sys.path:
+            sys.path.insert(sys.path.index(str(former)), str(root))
+        os.chdir(root)
 
 
 def _read_command(path: Path) -> tuple[list[str], Project]:

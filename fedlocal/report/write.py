@@ -108,9 +108,7 @@ def update_report(report: Report, output_folder: Path) -> list[str]:
         _write_tables(report, draft)
         _draw_figures(report, draft)
         outdated = delete_outdated_files(output_folder, draft)
-    note = (
-        f"removed {', '.join(outdated)}, as the runs have changed; see fedlocal-report"
-    )
+    note = f"removed {', '.join(outdated)}, as the runs have changed; see fedlocal-report"
     return [note] * bool(outdated)
 
 

@@ -14,7 +14,6 @@ from hydra.types import HydraContext
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.cli.failures import read_failed_jobs
-from fedlocal.cli.project import check_working_directory, describe_project, drop_root
 from fedlocal.cli.sweeps.blocks import add_grid, revise_plan
 from fedlocal.cli.sweeps.jobs import JobFolders, choose_intervals
 from fedlocal.cli.sweeps.keys import list_jobs, strip_numeric_value
@@ -24,6 +23,7 @@ from fedlocal.cli.sweeps.values import MAX_GRID_POINTS, MAX_JOBS, check_sweep_si
 from fedlocal.migrations.sweeps import list_earlier_jobs, merge_into_grids
 from fedlocal.report.choices import Choice, Trial
 from fedlocal.report.plan import Block, Candidate, Cell, Plan, Project, load_plan, save_plan
+from fedlocal.report.project import check_working_directory, describe_project, drop_root
 from fedlocal.settings.errors import COMPOSITION_ERRORS, ConfigError, format_error_line
 from fedlocal.settings.overrides import (
     FOLDER_KEYS,
