@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.utils.files.reading import read_json
+from fedlocal import read_runs
 
 pytestmark = pytest.mark.extended
 
@@ -14,7 +14,7 @@ SWEEP = "-m model=logistic K=2 H=1 checkpoint.keep=true seed=0,1,2 hydra.sweep.d
 
 def read_results(folder):
     return {
-        path: path.read_bytes()
+        path.relative_to(folder): path.read_bytes()
         for path in Path(folder).rglob("*")
         if path.is_file() and path.suffix != ".log"
     }
@@ -39,6 +39,7 @@ def test_the_other_jobs_resume_and_start(cli, request, launcher):
     run = request.getfixturevalue("run_script") if "joblib" in launcher else cli
     outcome = run(*SWEEP, "rounds=2", *f"hydra/launcher={launcher}".split())
     assert outcome.code == 2 and "Traceback" not in outcome.err
-    assert "job 0 (seed=0): " in outcome.err and "holds another run" in outcome.err
-    assert [read_json(Path(f"s/{job}/summary.json"))["round"] for job in range(3)] == [1, 2, 2]
-    assert read_results("s/0") == before
+    assert "job 0 (seed=0 rounds=2): " in outcome.err and "holds another run" in outcome.err
+    runs = {(run.seed, run.summary["round"]): run.folder for run in read_runs([Path("s")])}
+    assert runs.keys() == {(0, 1), (1, 1), (2, 1), (1, 2), (2, 2)}
+    assert read_results(runs[0, 1]) == before

@@ -197,7 +197,7 @@ def test_a_sweep_over_gpus_keeps_them_apart(cli, here):
     groups = group_runs(read_runs([here / "sweep"]))
     assert [group.label for group in groups] == ["device=gpu:0", "device=gpu:1"]
     assert "1 of 1 runs are in" in cli("resume=sweep", "device=gpu:2").out
-    assert len(group_runs(read_runs([here / "sweep"]))) == 2
+    assert len(group_runs(read_runs([here / "sweep"]))) == 1
 
 
 @pytest.mark.parametrize(("first", "second"), [("cpu", "gpu:1"), ("gpu:1", "cpu")])

@@ -20,6 +20,7 @@ import fedlocal
 from fedlocal import read_rows
 from fedlocal.jobs import provenance
 from fedlocal.migrations.results import add_later_settings
+from fedlocal.report.command import main as report
 from fedlocal.runs.callbacks import StopAtSignal
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
 from fedlocal.utils import source_code
@@ -132,13 +133,14 @@ def test_an_edit_of_a_method_in_a_clone_concerns_only_its_jobs(cli, clone):
     assert cli("resume=s").code == 0
     clone.edit("strategies/vrl_sgd.py")
     assert "s/2 holds a run of other code: strategies/vrl_sgd.py;" in cli("resume=s").refused
-    assert cli("resume=s", "seed=1").code == 0
-    assert pd.read_csv("s/groups.csv").strategy.value_counts().to_dict() == {
+    assert cli("-m", *sweep[:-1], "seed=1", "hydra.sweep.dir=t").code == 0
+    report(["s", "t", "--out", "both"])
+    assert pd.read_csv("both/groups.csv").strategy.value_counts().to_dict() == {
         "vrl_sgd": 2, "fedavg": 1, "hierarchical_fedavg": 1,
     }  # fmt: skip
     # The hierarchical method imports this file.
     clone.edit("strategies/fedavg.py")
-    assert "jobs 3, 4 in s" in cli("resume=s").refused
+    assert "jobs 0, 1 in t" in cli("resume=t").err
 
 
 def test_an_edit_from_before_the_run_does_not_stop_it(cli, clone):

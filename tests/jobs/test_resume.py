@@ -514,11 +514,11 @@ def test_a_killed_sweep_skips_what_is_finished_and_goes_on_with_the_rest(cli, he
 
 @pytest.mark.extended
 @pytest.mark.usefixtures("no_sweep_report")
-def test_a_failed_extension_leaves_a_sweep_finished(cli, here):
+def test_a_refused_change_leaves_a_sweep_finished(cli, here):
     assert cli("-m", *QUICK, "rounds=1,2", "hydra.sweep.dir=sweep").code == 0
     assert "2 of 2 runs are in" in cli("resume=sweep").out
-    longer = cli("resume=sweep", "rounds=3")
-    assert longer.code == 2 and "finished after 2 rounds, and no checkpoint" in longer.err
+    refused = cli("resume=sweep", "evaluate.every=-1")
+    assert refused.code == 2 and "must be >= 1" in refused.err
     assert not (here / "sweep/failed.txt").exists()
 
 

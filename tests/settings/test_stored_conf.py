@@ -100,9 +100,10 @@ def test_a_sweep_resumes_when_its_recipe_is_no_longer_installed(earlier, cli):
     assert cli(*SMALL, "experiment=gossip").code == 0
     for name in ("0", "1"):
         shutil.rmtree(f"s/{name}")
-    for path in (COPY, Path("s/multirun.yaml")):
+    for path in (COPY, Path("s/plan.json")):
         text = path.read_text().replace("experiment/gossip", "experiment/gone")
-        path.write_text(text.replace("experiment=gossip", "experiment=gone"))
+        text = text.replace("experiment=gossip", "experiment=gone")
+        path.write_text(text if path == COPY else text.replace('"gossip"', '"gone"'))
     done = cli("resume=s")
     assert done.code == 0, done
     check_earlier(read_config("s/1"))

@@ -181,6 +181,7 @@ class JobMatcher:
                 if run and settings:
                     final = settings.defaults | run.final
                     open_keys |= {x for x in own if x not in final or final[x] != own[x]}
+                    open_keys |= {x for x in final if x not in own and "." in x}
             self._digests[seed] = open_keys, {}
             for number, own in values.items():
                 self._digests[seed][1].setdefault(_digest(own, open_keys), []).append(number)

@@ -75,7 +75,8 @@ class HoldingStore(NodeStore):
         self._file.write(states, [*kept, *self._checkpointed])
 
     def find_last_round(self) -> int:
-        raise NotImplementedError("only secure aggregation reads it, and holds no states")
+        held = (one for rounds in self._memory.states.values() for one in rounds)
+        return max([self._file.find_last_round(), *held])
 
     def find_held(self, key: StateKey) -> HeldState | None:
         return self._memory.states[key[1]].get(key[2])

@@ -230,7 +230,7 @@ def test_a_search_and_a_resumed_sweep_share_an_engine(sweep, cli, engines):
     engines.clear()
     assert cli("resume=sweep", "rounds=2").code == 0
     assert len(engines) == 1
-    assert [summary["round"] for summary in read_summaries(Path("sweep"))] == [2, 2]
+    assert [summary["round"] for summary in read_summaries(Path("sweep"))] == [2, 2, 1, 1]
 
 
 def test_resumes_and_reports_ignore_reuse(sweep, cli, engines):
