@@ -205,7 +205,7 @@ def _remove_value(sweep: Sweep, plan: Plan, key: str, text: str) -> None:
         if left == texts:
             continue
         if not left and _is_free(name):
-            left = [None]
+            left.append(None)
         if not left and "." in key and len([*list_option_jobs(block)]) > 1:
             raise ConfigError(f"{line} would leave {key} without a value; give another one too")
         block.values[name] = left
