@@ -240,7 +240,7 @@ def choose_intervals(sweep: Sweep, plan: Plan, jobs: Sequence[Overrides]) -> Non
     """Give each new length the evaluations of the longest earlier one that it may extend."""
 
     def select_others(job: Overrides) -> Spelling:
-        keys = {one: override_key(one) for one in job if not is_end(one)}
+        keys = {one.lstrip("+"): override_key(one) for one in job if not is_end(one)}
         ignored = "seed", "device"
         return frozenset(
             x for x, key in keys.items() if not (key in ignored or has_role(key, Role.FREE))

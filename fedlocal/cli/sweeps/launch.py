@@ -29,8 +29,8 @@ def save_sweep_record(sweep: Sweep, plan: Plan, grid: Sequence[Overrides]) -> No
     stored.checkpoint.strict = True
     given = [{override_key(one): one.lstrip("+") for one in job} for job in grid]
     values = Counter(key for key, _ in {pair for job in given for pair in job.items()})
-    # A key that only one method has says no more than the method.
-    partial = (key for key in values if "." not in key and any(key not in job for job in given))
+    # A nested key that only one method has says no more than the method.
+    partial = (x for x in values if "." not in x and x != "seed" and not all(x in y for y in given))
     listed = (override_key(x) for one in plan.blocks for x, own in one.values.items() if own[1:])
     varying = {*partial, *listed, *(key for key in values if values[key] > 1)} - {MATCHED_JOBS}
     OmegaConf.update(stored, VARYING_KEY, sorted(varying), force_add=True)
