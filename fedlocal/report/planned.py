@@ -1,4 +1,4 @@
-"""What the plan of a sweep says about its folders: which a report shows, and with what settings."""
+"""Select the folders of a plan that a report shows, and list the settings that it gives them."""
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path

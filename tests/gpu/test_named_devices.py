@@ -105,7 +105,8 @@ def test_nodes_that_report_other_devices_get_a_further_line(
     gpu, cli, engine_in_process, monkeypatch
 ):
     # Nodes in this process see the GPU although the engine gives them no share.
-    monkeypatch.setattr(runtime, "assign_gpus", lambda engine, *_: engine)
+    on_cpu = runtime.assign_gpus(runtime.FlowerEngine(supernodes=2), "cpu", torch.device("cpu"))
+    monkeypatch.setattr(runtime, "assign_gpus", lambda *_: on_cpu)
     out = cli(*QUICK, "runtime=flower", "runtime.gpus=0", "device=gpu").out
     first, _scoring, _start, second, *_ = out.splitlines()
     assert first.endswith(f"; device {GPU}; nodes: 2 on cpu")

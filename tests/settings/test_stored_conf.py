@@ -112,7 +112,7 @@ def test_a_sweep_resumes_when_its_recipe_is_no_longer_installed(earlier, cli):
 def test_flower_gets_overrides_that_compose_the_same_job(earlier, cli, monkeypatch):
     configs, names = [], []
 
-    def record(self, job, folder, about, sweep):
+    def record(self, job, folder, about, sweep, signals):
         configs.append(compose(shlex.join(about["overrides"])).cfg)
         names.append(format_job_log_label(folder, about, sweep))
         raise KeyboardInterrupt

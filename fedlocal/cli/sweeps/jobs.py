@@ -30,7 +30,7 @@ _FEW_ROUNDS, _MAX_GROWTH = 100, 5
 
 
 class Work(NamedTuple):
-    """What some jobs need.
+    """The folders of some jobs, and those that have to be launched.
 
     Attributes:
         numbers: The folder of each job. Jobs with the same settings share one.
@@ -58,7 +58,8 @@ class JobFolders:
 
     def __init__(self, sweep: Sweep, plan: Plan) -> None:
         self._sweep, self._plan = sweep, plan
-        self.changed, self.extended = set[int](), set[int]()
+        self.changed = set[int]()
+        self.extended = set[int]()
         self._had_jobs = bool(plan.jobs)
         # The jobs of a first grid differ, unless some leave a key unstated.
         values = (texts for block in plan.blocks for texts in block.values.values())
@@ -73,8 +74,9 @@ class JobFolders:
         for number, job in [*self._plan.jobs.items()]:
             if (run := self.matcher.runs.get(number)) is None:
                 # The files that gave its defaults and its other spellings may have changed.
-                had_defaults, job.defaults, job.spellings = job.defaults, {}, job.spellings[:1]
-                if had_defaults:
+                job.spellings = job.spellings[:1]
+                if job.defaults:
+                    job.defaults = {}
                     self.matcher.describe_stored(number)
             elif not job.is_served_by(run.origin.overrides, self.matcher.is_finished(number)):
                 del self._plan.jobs[number]

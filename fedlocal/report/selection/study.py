@@ -120,7 +120,7 @@ class PlannedSweep:
 
 
 class Study(NamedTuple):
-    """What a report is made of.
+    """The runs, gaps and choices of a report.
 
     Attributes:
         runs: The runs that it shows.

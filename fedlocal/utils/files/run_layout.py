@@ -79,7 +79,7 @@ REQUESTED_STEPS = "requested_steps.json"
 SWEEP = "multirun.yaml"
 # The copy of conf/ from which the jobs are composed.
 STORED_CONF = "stored_conf.json"
-# What a grid sweep consists of, and the folder of each job.
+# The values and cells of a grid sweep, and the folder of each job.
 PLAN = "plan.json"
 # With `tune=`: the choices of the plan, for the user's own programs.
 TUNING = "tuning.json"
