@@ -48,7 +48,8 @@ def fill_evaluation_interval(
     if sim.goal.is_set and is_default_interval(written):
         every = _choose_goal_interval(sim)
     elif INTERVAL_BY_COST in written and not depends_on_evaluations(sim):
-        work, share = _measure_run(cfg, sim, problem), read_interval_share(written)
+        work = _measure_run(cfg, sim, problem)
+        share = read_interval_share(written)
         work = work._replace(rounds=ceil(work.rounds * share), steps=float(work.steps * share))
         every = choose_interval(sim, work, sim.evaluate.interval)
     else:

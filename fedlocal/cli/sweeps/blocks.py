@@ -52,7 +52,8 @@ def revise_plan(sweep: Sweep, plan: Plan) -> None:
     typed = sweep.parse(sweep.command)
     values = list_all_values(typed)
     stated = {one.key_or_group: one.value() for one in typed}
-    tune, seeds = stated.get("tune", plan.tuned), stated.get("tune_seeds", plan.tune_seeds)
+    tune = stated.get("tune", plan.tuned)
+    seeds = stated.get("tune_seeds", plan.tune_seeds)
     _set_tuning(plan, tune, seeds, sweep)
     _take_later_target(sweep, plan, values)
     removed = {

@@ -160,9 +160,11 @@ class JobFolders:
 
     def _find_shorter_run(self, job: Overrides, is_typed: bool) -> int | None:
         """Return the longest run with which a job would begin, to the last bit."""
-        matcher, rounds = self.matcher, dict[int, int]()
+        matcher = self.matcher
+        rounds = dict[int, int]()
         for number in {*matcher.list_similar(job)} & matcher.runs.keys() if matcher.runs else ():
-            run, new = matcher.runs[number], matcher.describe(job, number, is_typed)
+            run = matcher.runs[number]
+            new = matcher.describe(job, number, is_typed)
             if not (new and (old := matcher.describe_stored(number))):
                 continue
             # A run that an edited option file has replaced serves no further job.
@@ -176,7 +178,9 @@ class JobFolders:
 
     def _move_to_copy(self, number: int, copy: int, longer: Overrides) -> None:
         """Give a run's job a copy of its folder, and the folder to a longer job."""
-        plan, folder, job = self._plan, self.matcher.locate(number), self._plan.jobs[number]
+        plan = self._plan
+        folder = self.matcher.locate(number)
+        job = plan.jobs[number]
         delete_folder(draft := folder.with_name(f"{DRAFT_PREFIX}{copy}"))
         # The trackers' runs continue with the folder.
         shutil.copytree(folder, draft, ignore=shutil.ignore_patterns(*TRACKER_FILES))

@@ -90,7 +90,7 @@ def read_run_at(run: FinishedRun, point: Point) -> FinishedRun | None:
         run = run._replace(history=run.history[:count], summary=summary)
     if point.is_length or has_stopped_at_target(run):
         return run
-    # As under such a budget, a run whose last round has passed it by far is not ranked.
+    # The point acts as a budget: a run whose last round has passed it by far is not ranked.
     return add_to_summary(run, {COST_BUDGET: point.budget._asdict()})
 
 

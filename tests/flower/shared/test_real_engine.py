@@ -206,7 +206,7 @@ def test_jobs_that_share_a_model_compile_it_once(start, here, runtime):
     jobs = "-m", "model=logistic", "batch_size=8", "rounds=2", "hydra.sweep.dir=there"
     grid = "K=4,8", "H=2,5", "partition.alpha=1,10", "lr=0.1,0.05"
     engine = ("runtime=flower", "runtime.supernodes=1") * (runtime != "runtime")
-    # As for a ResNet on a GPU. A batch of clients has a graph for each number of them.
+    # Clients train alone, like a ResNet on a GPU; a batch has a graph for each number of them.
     plan = f"{runtime}.program=compiled", f"{runtime}.clients_per_batch=1"
     cache = here / "cache"
     out = finish(start(*jobs, *grid, *engine, *plan, TORCHINDUCTOR_CACHE_DIR=str(cache)))
