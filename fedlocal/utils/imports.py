@@ -8,7 +8,7 @@ package. Our package can always be imported as `fedlocal.strategies`, which is t
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -145,7 +145,7 @@ def find_shadowing_module(name: str) -> ModuleSpec | None:
     if name in sys.modules:
         spec = sys.modules[name].__spec__
     else:
-        others = [entry for entry in sys.path if Path(entry).resolve() != INSTALL_ROOT]
+        others = [entry for entry in sys.path if not _is_install_root(os.path.abspath(entry))]
         spec = PathFinder.find_spec(name, others)
     # A folder without code has no origin.
     if spec is None or spec.origin is None:
@@ -157,6 +157,11 @@ def find_shadowing_module(name: str) -> ModuleSpec | None:
     home = file.parents[1 if spec.submodule_search_locations else 0]
     # Another copy of fedlocal may be on the path.
     return None if home == INSTALL_ROOT or (home / "fedlocal/utils").is_dir() else spec
+
+
+@cache  # a sweep asks for each of its runs
+def _is_install_root(folder: str) -> bool:
+    return Path(folder).resolve() == INSTALL_ROOT
 
 
 def qualify_target(target: str) -> str:

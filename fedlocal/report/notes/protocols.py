@@ -365,11 +365,11 @@ def describe_training_setup(run: FinishedRun) -> dict[str, str]:
     """
     inferred = _infer_training_setup(run)
     rate, schedule = _describe_learning_rate(run)
-    has_several_clients = _read_ledger_column(run, "clients").any()
-    examples = _read_ledger_column(run, "examples")
+    names = "clients", "examples", "members", "steps"
+    clients, examples, members, steps = _read_ledger_columns(run, *names)
+    has_several_clients = clients.any()
     # The ledger may go on beyond the round at which the run is read.
-    entries = _read_ledger_column(run, "members")[: len(run.history)].sum()
-    total_steps = _read_ledger_column(run, "steps")[:entries].sum()
+    total_steps = steps[: members[: len(run.history)].sum()].sum()
     protocol = inferred | run.summary.get("protocol", {})
     # A method may apply these settings outside its client optimizer.
     protocol |= {key: inferred[key] for key in ("weight_decay", "buffers") if key in inferred}
@@ -429,16 +429,17 @@ def _describe_parameter_groups(training_setup: dict[str, Any]) -> str:
     return " and ".join([*map(str, groups[:_MAX_LISTED]), *more]) or UNGROUPED
 
 
-def _read_ledger_column(run: FinishedRun, name: str) -> IntArray:
-    """Read one array of a run's ledger; it is empty if it cannot be read."""
+def _read_ledger_columns(run: FinishedRun, *names: str) -> list[IntArray]:
+    """Read some arrays of a run's ledger; one that cannot be read is empty."""
     path = run.folder / LEDGER
     try:
         # `load_ledger` would read all columns.
         with wrap_parse_errors(path, "a ledger"), path.open("rb") as file, np.load(file) as ledger:
-            columns = {"format": int(ledger.get("format", 1)), name: ledger[name]}
-            return upgrade("ledger", columns, path)[name]
+            stored = {name: ledger[name] for name in names if name in ledger}
+            columns = upgrade("ledger", {"format": int(ledger.get("format", 1))} | stored, path)
     except OSError, ValueError:
-        return np.zeros(0, np.int64)
+        columns = {}
+    return [columns.get(name, np.zeros(0, np.int64)) for name in names]
 
 
 def _describe_learning_rate(run: FinishedRun) -> tuple[str, str]:
