@@ -29,6 +29,7 @@ from fedlocal.rounds.messages.formats import (
     build_message_formats,
     get_auxiliary_broadcast,
 )
+from fedlocal.rounds.messages.round_trip import check_uploads_survive_packing
 from fedlocal.rounds.ranks.exchange import Exchange, choose_rank_exchange
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.ranks.training import (
@@ -151,6 +152,7 @@ class Bucket:
         if self._needs_start_model:
             self._send_start_model(len(common.rates), common.rates.sum())
         client, trained = self._end_local_steps(common, buffers)
+        check_uploads_survive_packing(self.setup, self._round_index, trained[0])
         if dense is None:
             return self._start_any_exchange(common, client, trained)
         take_step = dense.start_exchange(self.setup, self.server, *trained)

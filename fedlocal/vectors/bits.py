@@ -6,7 +6,7 @@ The byte order is little endian, with the lowest bit first.
 from collections.abc import Iterator
 from functools import cache
 from math import gcd
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,10 +17,32 @@ BLOCK = 1 << 15
 Words = NDArray[np.uint64]
 
 
+def find_unpackable_value(values: NDArray[Any], bits: int) -> float | None:
+    """Return a value that `bits` bits cannot hold; None if packing keeps all values [n].
+
+    The bits hold the whole numbers from 0 to 2**bits - 1. They also hold any integer of a type that
+    is no wider, such as int8 in 8 bits, since the receiver casts to the sender's type.
+
+    >>> [find_unpackable_value(np.array(x), bits=2) for x in ([0, 3], [1, -1], [4], [0.5])]
+    [None, -1, 4, 0.5]
+    """
+    if values.dtype.kind == "f":
+        # In float64, since a narrow type may not hold the bound.
+        values = values.astype(np.float64)
+        fits = (values >= 0) & (values < 2.0**bits) & (values == np.floor(values))
+        return None if fits.all() else values[~fits][0].item()
+    if 8 * values.itemsize <= bits or values.size == 0:
+        return None
+    # Without its sign a negative integer is large, so one pass finds both kinds.
+    unsigned = values.view(f"u{values.itemsize}")
+    return values[unsigned.argmax()].item() if int(unsigned.max()) >> bits else None
+
+
 def pack_bits(values: NDArray[np.int64], bits: int) -> NDArray[np.uint8]:
     """Pack n integers into ceil(n * bits / 8) bytes, with `bits` bits (1 to 63) per integer.
 
-    The least significant bit comes first. Higher bits of an integer are discarded.
+    The least significant bit comes first. Higher bits of an integer are discarded;
+    `find_unpackable_value` tells whether that would change one.
 
     >>> pack_bits(np.array([1, 2, 3]), bits=4).tolist()
     [33, 3]

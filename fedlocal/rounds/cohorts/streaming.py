@@ -40,6 +40,7 @@ from fedlocal.rounds.cohorts.population import (
 from fedlocal.rounds.extensions.base import Outcome
 from fedlocal.rounds.interfaces import CohortWork, GroupRunner, RoundSetup, argsort_by_most_steps
 from fedlocal.rounds.messages.formats import SummedMessages, has_finite_auxiliary_values
+from fedlocal.rounds.messages.round_trip import check_uploads_survive_packing
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.ranks.population import PreviousSums, RankPopulation
 from fedlocal.rounds.run_state import Answers, ClientState, RoundPlan, RunState, Upload
@@ -386,6 +387,7 @@ class UploadSums:
         """Add a block of uploads to the sums, and record their sizes and scalar values."""
         places = self._locator.locate(indices, self._clients.device)
         count = len(self._nbytes)
+        check_uploads_survive_packing(self._sim, self._info.round_index, uploads)
         self._nbytes[indices] = self._sim.messages.count_upload_bytes(uploads)
         reports = uploads.inner, uploads.correction, uploads.buffers
         scalars = uploads._replace(message=(), inner=(), correction=(), buffers=())

@@ -8,7 +8,7 @@ is 0 is omitted, except for the flag. The ledger counts `count_message_bytes`, t
 import struct
 import zlib
 from collections.abc import Iterator
-from math import ceil
+from math import ceil, isfinite
 from typing import NamedTuple
 
 import numpy as np
@@ -17,7 +17,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.slots import Field, OptionalField
-from fedlocal.vectors.bits import pack_bits, unpack_bits
+from fedlocal.utils.checks import HookError
+from fedlocal.vectors.bits import find_unpackable_value, pack_bits, unpack_bits
 from fedlocal.vectors.trees import Tree, leaves, take, tree_map, unflatten_like
 
 VERSION = 1
@@ -34,6 +35,10 @@ CHECKSUM = struct.Struct("<I")
 OVERHEAD = HEADER.size + CHECKSUM.size
 # Bytes to which torch aligns new tensors; the rounding of a product may depend on the alignment.
 ALIGNMENT = 64
+
+
+class FieldOverflowError(HookError):
+    """Raised when a message has a value that its field cannot hold."""
 
 
 class Header(NamedTuple):
@@ -97,11 +102,25 @@ def pack(header: Header, tree: Tree, layout: Tree, dtype: torch.dtype) -> bytes:
     """Serialize one message to bytes: header, checksum and fields.
 
     `layout` has a `Field` for each tensor of `tree`, and `dtype` is that of floating-point fields.
+
+    Raises:
+        FieldOverflowError: A value does not fit its field, unless the sender has diverged.
     """
-    fields = list(_pack_tree(tree, layout, dtype))
+    try:
+        fields = list(_pack_tree(tree, layout, dtype, is_strict=True))
+    except FieldOverflowError:
+        if isfinite(header.loss) and has_finite_values(tree):
+            raise
+        # The codes of NaN are arbitrary. They travel, so that the receiver sees the divergence.
+        fields = list(_pack_tree(tree, layout, dtype, is_strict=False))
     dtype_code, _ = DTYPES[dtype]
     head = HEADER.pack(MAGIC, VERSION, dtype_code, *header)
     return b"".join([head, _compute_checksum(head, fields), *fields])
+
+
+def has_finite_values(tree: Tree) -> bool:
+    """Return whether no tensor of a message holds NaN or an infinity."""
+    return all(tensor.isfinite().all() for tensor in leaves(tree))
 
 
 def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]:
@@ -142,9 +161,13 @@ def pack_stacked_messages(
 
     Every tensor of `messages` is [count, ...]. For each field of the wire format `layout`, the
     values of all messages are written together.
+
+    Raises:
+        FieldOverflowError: A value does not fit its field.
     """
     if isinstance(layout, Field):
-        return bytes(_pack_field(messages, _repeat_field(layout, num_messages), dtype))
+        field = _repeat_field(layout, num_messages)
+        return bytes(_pack_field(messages, field, dtype, is_strict=True))
     if isinstance(layout, OptionalField):
         flags, body = messages
         is_sent = flags.reshape(num_messages) != 0
@@ -233,18 +256,20 @@ def _count_omitted_bytes(
     return np.where(is_sent, omitted_inside, _count_body_bytes(layout.body, dtype))
 
 
-def _pack_tree(tree: Tree, layout: Tree, dtype: torch.dtype) -> Iterator[memoryview]:
+def _pack_tree(
+    tree: Tree, layout: Tree, dtype: torch.dtype, is_strict: bool
+) -> Iterator[memoryview]:
     """Serialize a message's tensors, and yield the bytes of each field of `layout` in order.
 
     An optional field has a one-bit flag. If that is 0, only the flag is written.
     """
     if isinstance(layout, Field):
-        yield _pack_field(tree, layout, dtype)
+        yield _pack_field(tree, layout, dtype, is_strict)
     elif isinstance(layout, OptionalField) and not tree.flag.any():
-        yield _pack_field(tree.flag, layout.flag, dtype)
+        yield _pack_field(tree.flag, layout.flag, dtype, is_strict)
     else:
         for part, fields in zip(tree, layout, strict=True):
-            yield from _pack_tree(part, fields, dtype)
+            yield from _pack_tree(part, fields, dtype, is_strict)
 
 
 def _unpack_tree(body: memoryview, layout: Tree, dtype: torch.dtype) -> tuple[Tree, memoryview]:
@@ -282,19 +307,26 @@ def _count_field_bytes(field: Field, dtype: torch.dtype) -> int:
     return ceil(field.length * bits / 8)
 
 
-def _pack_field(tensor: Tensor, field: Field, dtype: torch.dtype) -> memoryview:
+def _pack_field(tensor: Tensor, field: Field, dtype: torch.dtype, is_strict: bool) -> memoryview:
     """Serialize one tensor as floats of `dtype`, or as packed integers if `field.bits` is set.
 
     The result may share the tensor's memory.
 
     Raises:
         ValueError: The tensor does not have `field.length` elements.
+        FieldOverflowError: A value does not fit `field.bits`, and `is_strict` is set.
     """
     values = tensor.detach().cpu().reshape(-1).numpy()
     if values.size != field.length:
         raise ValueError(f"a field of {field.length} values was declared, got {values.size}")
     if field.bits == 0:
         return np.ascontiguousarray(values, DTYPES[dtype][1]).data
+    if is_strict and (value := find_unpackable_value(values, field.bits)) is not None:
+        raise FieldOverflowError(
+            f"a compressor sends {value} in a Field with bits={field.bits}, which holds the whole"
+            f" numbers 0 to {2**field.bits - 1}; shift the codes into this range, or declare more"
+            " bits in its layout"
+        )
     return pack_bits(values, field.bits).data
 
 

@@ -1,14 +1,11 @@
 """Choose, before the first round, what the ranks of a run send each other and when."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from math import ceil
 from typing import Literal, NamedTuple
 
-import numpy as np
 import torch
 
-from fedlocal.rounds.cohorts.cohort import draw_uplink_randomness
 from fedlocal.rounds.cohorts.memory_needs import (
     describe_extension,
     list_client_state_readers,
@@ -22,6 +19,7 @@ from fedlocal.rounds.messages.packing import (
     OVERHEAD,
     count_message_bytes,
     count_optional_bytes,
+    has_finite_values,
     pack_stacked_messages,
     unpack_stacked_messages,
 )
@@ -31,7 +29,7 @@ from fedlocal.slots.capabilities import EncodesMessages, SendsStartModel
 from fedlocal.slots.component import find_custom_components
 from fedlocal.slots.inner.wrappers import get_optimizer_sync_intervals
 from fedlocal.utils.user_code import find_method_owner_with_mixin
-from fedlocal.vectors.trees import Tree, expand, leaves, tree_map
+from fedlocal.vectors.trees import Tree, leaves, tree_map
 
 ExchangeForm = Literal["sums", "messages", "states"]
 
@@ -116,20 +114,17 @@ class MessageSize(NamedTuple):
         longest: Bytes with all fields.
         is_packed: Whether the update is packed into the bit widths that its compressor declares;
             otherwise its tensors are sent as they are.
-        fits_layout: False if packing would shorten the message, but change its values.
     """
 
     shortest: int
     longest: int
     is_packed: bool
-    fits_layout: bool = True
 
 
 def measure_rank_message_size(sim: RoundSetup) -> MessageSize:
     """Measure the bytes in which distributed ranks send one client's compressed update.
 
-    This also decides whether updates are bit-packed: only if that shortens them and keeps their
-    values.
+    This also decides whether updates are bit-packed: only if that shortens them.
     """
     sample, _ = sim.messages.upload.sample
     layout, _ = sim.messages.upload.layout
@@ -138,8 +133,6 @@ def measure_rank_message_size(sim: RoundSetup) -> MessageSize:
     shortest = longest - count_optional_bytes(layout, sim.start.dtype)
     if unpacked <= shortest:
         return MessageSize(unpacked, unpacked, is_packed=False)
-    if find_custom_components(sim.strategy.uplink) and not _passes_bit_packing_test(sim):
-        return MessageSize(unpacked, unpacked, is_packed=False, fits_layout=False)
     return MessageSize(shortest, longest, is_packed=True)
 
 
@@ -148,21 +141,23 @@ def try_pack_losslessly(
 ) -> tuple[bytes, Tree] | None:
     """Bit-pack the clients' compressed updates, and verify that no value is changed.
 
-    The codes of a diverged update may not fit their fields, and a user's compressor may declare
-    fewer bits than its tensors need.
-
     Returns:
-        The packed bytes, and the updates as unpacked from these bytes; None if packing fails or
-        changes a value.
+        The packed bytes, and the updates as unpacked from these bytes. None if packing would
+        change a value, as it may for the codes of a diverged update.
+
+    Raises:
+        FieldOverflowError: A user's compressor sends a value that does not fit its field.
     """
     layout, _ = sim.messages.upload.layout
     messages = tree_map(lambda tensor: tensor.cpu(), messages)
-    with suppress(ValueError, TypeError), np.errstate(invalid="ignore"):
+    try:
         packed = pack_stacked_messages(messages, layout, sim.start.dtype, num_clients)
         restored = unpack_messages(sim, memoryview(packed), num_clients)
-        if all(leaves(tree_map(torch.equal, messages, restored))):
-            return packed, restored
-    return None
+    except ValueError:
+        if find_custom_components(sim.strategy.uplink) and has_finite_values(messages):
+            raise
+        return None
+    return (packed, restored) if all(leaves(tree_map(torch.equal, messages, restored))) else None
 
 
 def unpack_messages(sim: RoundSetup, data: memoryview, count: int) -> Tree:
@@ -170,31 +165,6 @@ def unpack_messages(sim: RoundSetup, data: memoryview, count: int) -> Tree:
     sample, _ = sim.messages.upload.sample
     layout, _ = sim.messages.upload.layout
     return unpack_stacked_messages(data, layout, sample, sim.start.dtype, count)
-
-
-def _passes_bit_packing_test(sim: RoundSetup) -> bool:
-    """Return False if bit packing fails on, or alters, a compressed test update; else True.
-
-    This tests the bit widths that a user's compressor declares. If the compressor cannot encode
-    the test update, the test counts as passed, because real updates are verified anyway.
-    """
-    try:
-        message = _compress_test_update(sim)
-    except Exception:
-        # A user's compressor may accept only real updates, whose messages are checked anyway.
-        return True
-    return try_pack_losslessly(sim, message, 1) is not None
-
-
-def _compress_test_update(sim: RoundSetup) -> Tree:
-    """Compress a fixed update with both signs and many magnitudes to one message, [1, ...]."""
-    uplink = sim.strategy.uplink
-    update = torch.arange(1, len(sim.start) + 1).sin().to(sim.start)
-    (noise,) = draw_uplink_randomness(sim, 0, np.array([0]))
-    one = update.new_ones(())
-    with sim.watch.trial(reports=False):
-        message, _ = uplink.encode(update, uplink.observe(uplink.init(sim.start), one, one), noise)
-    return expand(message, 1)
 
 
 def describe_simulated_savings(
@@ -230,9 +200,7 @@ def _list_simulated_byte_savings(
     """
     mixing = sim.strategy.mixing
     size = sim.once(measure_rank_message_size)
-    if not size.fits_layout:
-        yield "bit packing (the uplink's layout does not hold the values of its messages)"
-    elif size.shortest < sim.start.nbytes:
+    if size.shortest < sim.start.nbytes:
         if exchange.form == "sums" and keeps_updates_on_device:
             yield "compression (the GPUs of one host send a dense sum)"
         elif exchange.form == "sums":

@@ -11,7 +11,7 @@ from fedlocal.rounds.ranks.exchange import choose_rank_exchange, describe_simula
 from fedlocal.slots.compress import TopK
 from tests.support.problems import ragged
 from tests.support.rounds import attacked_runs
-from tests.support.runtime.rank_runs import COCOD, DOUBLE, FEDAVG, OVERLAP, UnderstatedBits
+from tests.support.runtime.rank_runs import COCOD, DOUBLE, FEDAVG, OVERLAP, FourBits
 from tests.support.strategies_in_conf import strategy_of
 
 pytestmark = pytest.mark.extended
@@ -23,7 +23,7 @@ CASES = [
     (DOUBLE, {}, ("messages", False), ""),
     (HALF, {}, ("sums", False), "compression"),
     (HALF, {"participation": 0.6}, ("messages", False), ""),
-    (replace(FEDAVG, uplink=UnderstatedBits()), {}, ("sums", False), "layout does not hold"),
+    (replace(FEDAVG, uplink=FourBits()), {}, ("messages", False), ""),
     (replace(FEDAVG, downlink=TopK(0.1)), {}, ("sums", False), "compressed broadcast"),
     (s.ifca(0.1, 2, 3), {}, ("messages", False), ""),
     (COCOD, {}, ("sums", True), ""),

@@ -26,17 +26,18 @@ TESTED = Evaluate(every=2, clients=True, client_fraction=0.3)
 
 
 @dataclass(frozen=True)
-class UnderstatedBits(Compressor):
-    """Declares 4 bits for values that are no integers, as a study of the ledger's bytes might."""
+class FourBits(Compressor):
+    """A user's quantizer with 15 levels."""
 
     def encode(self, v, state, noise):
-        return (v / 2,), state
+        scale = v.abs().amax(0, keepdim=True).clamp(min=1e-30)
+        return (scale, (v / scale * 7).round().long() + 7), state
 
     def decode(self, message, noise, size):
-        return message[0]
+        return (message[1] - 7) * (message[0] / 7)
 
     def layout(self, size):
-        return (Field(size, bits=4),)
+        return Field(1), Field(size, bits=4)
 
 
 class KeepsSnapshots(Callback):
