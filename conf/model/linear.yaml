@@ -1,3 +1,5 @@
 _target_: fedlocal.models.linear
 _partial_: true
-bias: false # false for dataset=quadratic, whose optimum has no bias; true to fit an intercept
+# Whether to fit an intercept. The default is true, except for dataset=quadratic, whose known
+# optimum has none.
+bias: ${needs_intercept:${dataset._target_}}

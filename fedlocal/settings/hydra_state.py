@@ -132,6 +132,7 @@ RESOLVERS: dict[str, Callable[..., Any]] = {
     "floor_div": lambda a, b: floor(_divide_exactly(a, b)),
     "goal_metric": _choose_default_goal_metric,
     "group_options": _format_group_options,
+    "needs_intercept": lambda loader: loader != "fedlocal.data.quadratic",
     "as_ending": _format_folder_suffix,
     "search_direction": choose_search_direction,
     # Hydra must not overwrite its records of a run that exists.

@@ -10,6 +10,7 @@ from hydra.utils import get_method, instantiate
 from omegaconf import OmegaConf
 from omegaconf.errors import MissingMandatoryValue
 
+from fedlocal.settings.hydra_state import register_resolvers
 from tests.support.paths import ROOT
 
 CONF = ROOT / "conf"
@@ -46,6 +47,7 @@ def conf_folder(tmp_path_factory):
 
 @pytest.fixture
 def composed(conf_folder):
+    register_resolvers()
     with initialize_config_dir(str(conf_folder), version_base=None):
         yield lambda *overrides: compose("primary", overrides=list(overrides))
     GlobalHydra.instance().clear()
@@ -104,6 +106,11 @@ def test_natural_clients_choose_their_partition(composed):
     config = composed("dataset=quadratic")
     assert (config.partition.name, config.model._target_) == ("natural", "fedlocal.models.linear")
     assert config.model.bias is False
+
+
+@pytest.mark.parametrize(("dataset", "bias"), [("quadratic", False), ("npz", True), ("csv", True)])
+def test_a_linear_model_has_an_intercept_unless_the_optimum_is_known(composed, dataset, bias):
+    assert composed(f"dataset={dataset}", "model=linear").model.bias is bias
 
 
 def test_the_command_line_has_the_last_word(composed):
