@@ -44,8 +44,8 @@ class Configured(nn.Module):
         super().__init__()
         self.args = args
         self.activation = torch.relu
-        self.device = "cuda:1"
-        self.log_dir = "runs/logs"
+        self.device = torch.device("cuda:1")
+        self.scaling = "1/n"
         self.device_dropout = 0.25
         self.weights = Path("weights.pt")
         self._calls = 0
@@ -57,9 +57,36 @@ class Configured(nn.Module):
 def test_a_layer_has_the_plain_settings_that_it_uses():
     network = describe_model_layers(Configured(Namespace(rate=0.5, rounds=10)))
     expected = {"class": "Configured", "args.rate": "0.5", "activation": "relu"}
-    expected["device_dropout"] = "0.25"
+    expected |= {"device_dropout": "0.25", "scaling": "'1/n'"}
     assert network.layers == {"model": expected}
     assert network.private_attributes == {"model._calls": "0"}
+
+
+def train_tagged(tag, rounds):
+    torch.manual_seed(0)
+    model = nn.Linear(2, 2)
+    model.tag = tag
+    return fedlocal.simulate(model, CLIENTS, fedavg(0.1, 1), rounds, device="cpu", resume="run")
+
+
+@pytest.mark.parametrize(("old", "new"), [("1/n", "1/k"), ("a\\b", "a\\c"), ("cpu", "cuda")])
+def test_a_resume_notices_any_changed_text_of_a_layer(here, old, new):
+    train_tagged(old, 1)
+    with pytest.raises(ValueError, match=r"with other layers: model\.tag"):
+        train_tagged(new, 2)
+
+
+@pytest.mark.parametrize("tag", ["1/n", Path("elsewhere"), torch.device("cuda")])
+def test_a_record_without_an_attribute_still_matches(here, tag):
+    train_tagged(Path("here"), 1)
+    assert len(train_tagged(tag, 2).history) == 2
+
+
+def test_the_folder_of_a_pretrained_model_may_move():
+    model = nn.Linear(1, 1)
+    before = describe_model_layers(model).layers
+    vars(model)["name_or_path"] = "/models/small"
+    assert describe_model_layers(model).layers == before
 
 
 def test_the_record_is_independent_of_internal_names(here, request):
