@@ -39,6 +39,7 @@ from fedlocal.settings.targets import (
     locate_target,
 )
 from fedlocal.settings.type_checks import SGD_KEYS, SHARED_METHOD_KEYS, is_method_class
+from fedlocal.settings.user_defaults import find_written_default
 from fedlocal.slots import Companion, Component, Period, Rate
 from fedlocal.slots.compress import Identity, has_error_feedback
 from fedlocal.slots.correction import Chain, WeightDecay, decay_of
@@ -56,8 +57,8 @@ log = get_logger(__name__)
 
 # Groups that change a strategy's slots, and have no argument of `simulate`.
 _STRATEGY_ONLY_GROUPS = ("correction", "outer_rate", "companion")
-# The arguments that the command passes, with their keys and defaults in conf/config.yaml.
-_DEFAULTS = {"lr": ("lr", 0.1), "period": ("H", 10)}
+# The value in conf/config.yaml.
+_DEFAULT_H = 10
 
 
 def build_configured_strategy(cfg: DictConfig) -> Strategy:
@@ -227,8 +228,8 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
             f"strategy={cfg.strategy._target_} cannot be instantiated: {error}; give an argument as"
             " strategy.NAME=VALUE"
         ) from error
-    _warn_of_overridden_defaults(method)
-    if period is None and getattr(method, "epochs", None) and cfg.H != _DEFAULTS["period"][1]:
+    is_h_stated = cfg.H not in (_DEFAULT_H, find_written_default(type(method), "period"))
+    if period is None and getattr(method, "epochs", None) and is_h_stated:
         warn(
             f"H={cfg.H} does not set the length of a round: {type(method).__name__} has"
             f" epochs={method.epochs}; add strategy.epochs=null to take H steps",
@@ -312,21 +313,6 @@ def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
             " strategy.momentum=0 and inner.betas"
         )
     return choice(1.0, "reset", weight_decay=plain.decay_of_loss)
-
-
-def _warn_of_overridden_defaults(method: Method) -> None:
-    """Warn if the command's default of `lr` or `H` has replaced that of a method's constructor."""
-    cls = type(method)
-    for name, (key, command_default) in _DEFAULTS.items():
-        parameter = read_signature(cls).parameters.get(name)
-        class_default = getattr(parameter, "default", Parameter.empty)
-        is_chosen = class_default not in (Parameter.empty, getattr(Method, name), command_default)
-        if is_chosen and getattr(method, name, None) == command_default:
-            warn(
-                f"{cls.__name__} has the default {name}={class_default}, but the command passes"
-                f" {key}={command_default}; give {key}={class_default} to use the former",
-                stacklevel=2,
-            )
 
 
 def build_personalized_model_trainer(cfg: DictConfig, strategy: Strategy) -> Companion | None:

@@ -2,7 +2,7 @@
 
 Hydra merges the files of the chosen options. The values of the other overrides are applied here,
 with fedlocal's rules: settings per strategy, the partition of named clients, the keys of replaced
-options, the end of the run, and its published results.
+options, the defaults of a user's method, the end of the run, and its published results.
 """
 
 import json
@@ -49,6 +49,7 @@ from fedlocal.settings.per_strategy import (
 )
 from fedlocal.settings.protocol import record_paper_comparison
 from fedlocal.settings.unused_settings import check_group_values
+from fedlocal.settings.user_defaults import adopt_method_defaults
 from fedlocal.utils.run_warnings import collect_warnings, get_logger, log_warning_once
 
 log = get_logger(__name__)
@@ -202,6 +203,10 @@ def _compose_settings(
     mark_data_derived_settings(cfg, {re.split("[.@]", key)[0] for key in stated})
     dropped = [*draft.hidden, *(override_key(one) for one in draft.missing if one in recipe)]
     replaced = _drop_replaced_settings(cfg, draft.applied, draft.files)
+    # The values in fedlocal's options are defaults too, as that of `lr` in inner=adam.
+    authored = (one for one in draft.files if one.is_experiment or one.own_text is not None)
+    stated = {*map(override_key, draft.applied), *(key for one in authored for key in one.settings)}
+    adopt_method_defaults(cfg, stated)
     _resolve_stop_at_steps(cfg, draft.files, [recipe, plain, typed])
     return draft, dict.fromkeys(dropped, True) | replaced
 

@@ -10,12 +10,17 @@ from safetensors.torch import load_file
 
 import fedlocal
 from fedlocal.cli.failures import shorten_warnings
+from fedlocal.settings.compose import compose
+from fedlocal.settings.user_modules import working_directory_on_sys_path
 
 pytestmark = pytest.mark.extended
 
 TINY = "dataset=synthetic K=3 H=2 rounds=2".split()
 MINE = """
+from dataclasses import dataclass
+
 import fedlocal.models
+from fedlocal.slots.inner import ExponentialRate
 from strategies import fedprox
 
 class Mine(fedlocal.Method):
@@ -40,6 +45,28 @@ class Broken(fedlocal.Method):
 class Slow(fedlocal.Method):
     def __init__(self, lr=0.001, period=3):
         super().__init__(lr, period)
+
+class Heir(Slow):
+    def __init__(self, mu=0.0, **settings):
+        super().__init__(**settings)
+
+@dataclass
+class Fields(fedlocal.Method):
+    lr: float = 0.003
+
+@dataclass
+class Long(Fields):
+    period: int = 20
+
+class Attribute(fedlocal.Method):
+    lr = 0.004
+
+@dataclass
+class Scheduled(fedlocal.Method):
+    lr: float | ExponentialRate = ExponentialRate(0.04, 0.5)
+
+def gentle(lr=0.02, period=4):
+    return fedprox(lr, period)
 
 class Failing(fedlocal.Method):
     def train(self, client, message):
@@ -94,11 +121,47 @@ def test_arguments_reach_the_method(line, summary):
     assert (read_last("run")["mu"], read_last("run")["public"]) == (0.25, 7)
 
 
-@pytest.mark.parametrize(("given", "unused"), [("H=2", "lr=0.001"), ("lr=0.2", "period=3")])
-def test_an_unused_default_of_the_class_gets_a_warning(given, unused, summary):
-    with pytest.warns(UserWarning, match=f"Slow has the default {unused}, but") as caught:
-        summary("strategy=mine.Slow", "dataset=synthetic", "K=2", "rounds=1", given)
-    assert len({str(one.message) for one in caught}) == 1
+@pytest.mark.parametrize(
+    ("line", "lr", "period"),
+    [
+        ("mine.Slow", 0.001, 3),
+        ("mine.Slow lr=0.1", 0.1, 3),
+        ("mine.Slow H=10", 0.001, 10),
+        ("mine.Slow strategy.lr=0.2 strategy.period=2", 0.2, 2),
+        ("mine.Slow +per_strategy.mine.Slow.lr=0.2", 0.2, 3),
+        ("own strategy._target_=mine.Slow", 0.001, 3),
+        ("mine.Slow experiment=exact_minimum", 0.05, 10),
+        ("mine.Mine", 0.1, 10),
+        ("mine.Heir", 0.001, 3),
+        ("mine.Fields", 0.003, 10),
+        ("mine.Fields inner=adam", 0.003, 10),
+        ("mine.Long", 0.003, 20),
+        ("mine.Attribute", 0.004, 10),
+        ("mine.proximal", 0.1, 10),
+        ("mine.gentle", 0.02, 4),
+        ("strategies.fedavg", 0.1, 10),
+    ],
+)
+def test_the_users_defaults_apply_unless_a_value_is_stated(line, lr, period):
+    with working_directory_on_sys_path():
+        strategy = compose(f"strategy={line}").cfg.strategy
+    assert (strategy.lr, strategy.period) == (lr, period)
+
+
+@pytest.mark.parametrize(
+    ("given", "rates"),
+    [
+        ("mine.Slow", [0.001, 0.001]),
+        ("mine.Slow rate=exponential rate.factor=0.5", [0.001, 0.0005]),
+        ("mine.Scheduled H=3", [0.04, 0.02]),
+        ("mine.Scheduled H=3 lr=0.3", [0.3, 0.3]),
+    ],
+)
+def test_a_run_trains_and_resumes_with_the_users_defaults(given, rates, summary, cli):
+    summary(*f"strategy={given} dataset=synthetic K=2 steps=6".split())
+    assert [row["lr"] for row in fedlocal.read_rows(Path("run"))] == pytest.approx(rates)
+    outcome = cli("resume=run", "steps=9")
+    assert outcome.code == 0 and " keeps " not in outcome.out + outcome.err
 
 
 def test_epochs_that_override_the_given_steps_get_a_warning(summary):
