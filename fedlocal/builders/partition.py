@@ -166,7 +166,7 @@ def _build_partition_function(cfg: DictConfig) -> tuple[Any, int]:
         group = group.get("base")
         group_key = f"{group_key}.base"
     seed = cfg.seed if partition_seed is None else partition_seed
-    return instantiate_group("partition", scheme), seed
+    return instantiate_group("partition", scheme, _convert_="all"), seed
 
 
 def _is_client_id_scheme(scheme: partial[Any] | Callable[..., Any]) -> bool:

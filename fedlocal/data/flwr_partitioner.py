@@ -68,14 +68,18 @@ def flwr_partition(
         np.random.default_rng(seed).shuffle(rows)
     common = {"num_partitions": num_clients, "partition_by": "label", "seed": seed}
     arguments = {key: value for key, value in common.items() if key in parameters}
+    if "distribution_array" in options:
+        options["distribution_array"] = np.array(options["distribution_array"])
+    columns = {"row": rows} | ({"label": column[rows]} if "partition_by" in parameters else {})
+    # Some partitioners check their arguments only when they see the data.
     try:
         splitter = partitioner_class(**arguments, **options)
+        # Without a given fingerprint, the table would be copied to compute one.
+        splitter.dataset = Dataset(pyarrow.table(columns), fingerprint="rows").with_format("arrow")
+        count = splitter.num_partitions
     except (TypeError, ValueError) as error:
         raise ValueError(f"{name}: {error}") from error
-    columns = {"row": rows} | ({"label": column[rows]} if "partition_by" in parameters else {})
-    # Without a given fingerprint, the table would be copied to compute one.
-    splitter.dataset = Dataset(pyarrow.table(columns), fingerprint="rows").with_format("arrow")
-    if (count := splitter.num_partitions) != num_clients:
+    if count != num_clients:
         raise ValueError(f"{name} makes {count} parts here, not {num_clients}; give K={count}")
     return [_read_row_indices(splitter.load_partition(k)) for k in range(num_clients)]
 

@@ -101,3 +101,19 @@ def test_natural_partitioners_split_by_owner(tmp_path):
 def test_mistakes_are_one_line(overrides, words):
     with pytest.raises(ConfigError, match=words):
         chunks(f"partition=flwr {overrides}")
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        "InnerDirichletPartitioner +partition.alpha=1.0 K=2 +partition.partition_sizes=[700,737]",
+        "DirichletPartitioner +partition.alpha=[1.0,1.0,1.0,2.0,2.0]",
+        "DistributionPartitioner +partition.num_unique_labels_per_partition=2"
+        " +partition.preassigned_num_samples_per_label=5 K=10"
+        f" +partition.distribution_array=[{','.join(['[1,3]'] * 10)}]",
+    ],
+)
+def test_partitioners_take_lists(overrides):
+    _, held = chunks(f"partition=flwr partition.name={overrides}")
+    rows = np.concatenate(held)
+    assert min(map(len, held)) > 0 and len(np.unique(rows)) == len(rows)
