@@ -19,6 +19,7 @@ from fedlocal.data.loaders.vision.scaling import FITTED_STATISTICS as OF_IMAGES
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.privacy.example import SiteAccount, is_awaiting_site_noise_reports
+from fedlocal.rounds.privacy.randomness import has_secret_key
 from fedlocal.rounds.privacy_accounting import PrivacyCost
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.period import Period
@@ -166,12 +167,12 @@ def list_tuning_privacy_costs(
     The decisions are when to stop, which round to keep as the best, and how many local steps to
     take. They use no noise, so their cost on the clients' examples is infinite. `is_of_clients`
     says whether the sets `test` and `validation` hold the clients' examples; a set of unknown
-    origin is absent.
+    origin is absent. A repeatable simulation may stop at a target, to measure the cost of it.
     """
     goal = sim.goal
     best = sim.keep_best
     settings_by_column = {} if best is None else {best.column: "checkpoint.best"}
-    if goal.ends_run:
+    if goal.ends_run and (has_secret_key(sim) or goal.patience is not None):
         settings_by_column[goal.column] = "goal.metric"
     period = sim.strategy.period
     # A custom period may read metrics without declaring them. This cost serves as a warning.
@@ -189,7 +190,9 @@ def list_tuning_privacy_costs(
                 f"the choice of a round by {key}={column}, on the {examples}", None, remedy
             )
         elif is_of_clients.get(name):
-            remedy = "examples that no client holds have no privacy cost, such as dataset.test=FILE"
+            remedy = "examples that no client holds have no privacy cost"
+            if key == "goal.metric" and goal.patience is None:
+                remedy += ", and a simulation with privacy.seed=0 may stop at a target on any"
             yield PrivacyCost(
                 f"the choice of a round by {key}={column}, on {examples} of the clients",
                 inf,

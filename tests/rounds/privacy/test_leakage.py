@@ -256,3 +256,15 @@ def test_the_run_that_made_the_initial_weights_counts(tmp_path, caplog):
     assert "it counts the initial weights, by the run on the same data in" in caplog.text
     other = {"_target_": "fedlocal.data.mnist", "root": "."}
     assert price(other) == pytest.approx(rounds)
+
+
+def test_a_simulation_may_stop_at_a_target_on_the_clients_examples():
+    line = "privacy=example privacy.epsilon=8 K=2 partition=iid rounds=2 goal.target=0.5"
+    with pytest.raises(ConfigError, match=r"a simulation with privacy\.seed=0 may stop"):
+        build(compose(line).cfg)
+    account = build(compose(f"{line} privacy.seed=0").cfg).simulation.account
+    assert not account.learnt and account.epsilon(2) == pytest.approx(8, rel=1e-3)
+    # These select a round.
+    for more in "goal.patience=2 goal.metric=test_accuracy", "checkpoint.best=test_accuracy":
+        with pytest.raises(ConfigError, match="does not cover the choice of a round"):
+            build(compose(f"{line} privacy.seed=0 {more}").cfg)
