@@ -66,8 +66,8 @@ def build_client_test_sets(
     The result is None without `evaluate.clients`, or if the test set is hidden or cannot be divided
     by id. The clients are then evaluated on held-out training examples.
     """
-    ids, test_ids = dataset.client_ids, dataset.test_client_ids
-    if not cfg.evaluate.clients or ids is None or test_ids is None or is_validation_only(cfg):
+    ids, tests = dataset.client_ids, dataset.get_client_tests()
+    if not cfg.evaluate.clients or ids is None or tests is None or is_validation_only(cfg):
         return None
     # A client's further chunks may be copies of other clients' examples.
     primary = [chunks[0] for chunks in partition.chunks]
@@ -79,7 +79,7 @@ def build_client_test_sets(
         return None
     elif (
         not (owned := _list_owned_ids(ids, primary, partition))
-        or not np.isin(test_ids, np.concatenate(owned)).any()
+        or not np.isin(tests.ids, np.concatenate(owned)).any()
     ):
         reason = "uses no client id of the test set" if owned else "splits a named client"
         log_warning_once(
@@ -88,9 +88,8 @@ def build_client_test_sets(
             " to score them on the test set, give all examples of each client id to one client",
         )
         return None
-    assert dataset.x_test is not None and dataset.y_test is not None
-    rows = tuple(np.flatnonzero(np.isin(test_ids, names)) for names in owned)
-    return HeldOut(dataset.x_test, dataset.y_test, rows)
+    rows = tuple(np.flatnonzero(np.isin(tests.ids, names)) for names in owned)
+    return HeldOut(tests.x, tests.y, rows)
 
 
 def _list_owned_ids(ids: IntArray, primary: list[IntArray], partition: Partition) -> list[IntArray]:

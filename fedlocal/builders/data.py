@@ -304,6 +304,7 @@ def build_dataset_hash_function(dataset: Dataset) -> Callable[[], str]:
     table = dataset.unprepared
     if not isinstance(table, RawTableDataset):
         sets = dataset.x_train, dataset.y_train, dataset.x_test, dataset.y_test
+        sets += (dataset.client_tests or ())[:2]
         return partial(digest_array_contents, *(tensor for tensor in sets if tensor is not None))
 
     def hash_table_rows() -> str:

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
@@ -43,6 +43,20 @@ def are_token_targets(x: Tensor, y: Tensor) -> bool:
 def are_segmentation_masks(x: Tensor, y: Tensor) -> bool:
     """Return whether targets [n, H, W] have a class for each pixel of images [n, ..., H, W]."""
     return not y.is_floating_point() and y.dim() == 3 <= x.dim() and x.shape[-2:] == y.shape[1:]
+
+
+class ClientTests(NamedTuple):
+    """Test examples that belong to natural clients.
+
+    Attributes:
+        x: Inputs, [m, ...].
+        y: Targets, [m, ...].
+        ids: The client of each example, as in `Dataset.client_ids`, int64 [m].
+    """
+
+    x: Tensor
+    y: Tensor
+    ids: NDArray[np.int64]
 
 
 @accept_american_field_names
@@ -97,6 +111,7 @@ class Dataset:
             them, such as `partition=natural`. Folds and size limits ignore such ids, so that they
             select the same examples under every partition.
         test_groups: Group of each test example of a table, int64 [m]; None without groups.
+        client_tests: The clients' own test examples, if they are not those of `x_test`; or None.
 
     Raises:
         ValueError: NaN or inf, lengths or shapes that do not fit, a label or token out of range,
@@ -131,6 +146,7 @@ class Dataset:
     origin: DataOrigin = dataclasses.field(default_factory=DataOrigin)
     has_optional_ids: bool = False
     test_groups: NDArray[np.int64] | None = None
+    client_tests: ClientTests | None = None
 
     def __post_init__(self) -> None:
         for part in ("test", "val"):
@@ -158,6 +174,12 @@ class Dataset:
         if self.vocabulary == Vocabulary():
             object.__setattr__(self, "vocabulary", None)
         self.validate()
+
+    def get_client_tests(self) -> ClientTests | None:
+        """Return the test examples whose natural clients are known, if there are any."""
+        if self.x_test is None or self.y_test is None or self.test_client_ids is None:
+            return self.client_tests
+        return ClientTests(self.x_test, self.y_test, self.test_client_ids)
 
     def _convert_field(self, field_name: str) -> Tensor:
         """Convert a field to a tensor; labels and tokens become int64."""

@@ -31,6 +31,7 @@ from torch.utils.data import default_collate
 from fedlocal.data.lazy.examples import BatchRequest, concat_labels_without_loading
 from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.data.lazy.stream import (
+    UNREPEATABLE_MESSAGE,
     ExampleMetadata,
     ExampleStream,
     MetadataRequest,
@@ -313,7 +314,8 @@ class CollatedStream(Stream):
             digests.append(hash_nested_values(batch))
         self.input_shape = shapes.pop() if len(shapes) == 1 else ()
         digest, again, reseeded = map("".join, np.reshape(digests, (3, -1)))
-        self.is_repeatable = digest == again
+        faults = (one.fault for one in sample)
+        self.is_repeatable = digest == again and UNREPEATABLE_MESSAGE not in faults
         self.is_random = digest != reseeded
         self.is_accumulating = False
         if self.is_repeatable and self.is_random:
@@ -322,9 +324,10 @@ class CollatedStream(Stream):
         labels = self._find_labels(sample, count, has_forward)
         self.has_labels = labels is not None
         self.targets = torch.zeros(count, dtype=torch.int64) if labels is None else labels
-        hashed = digest, self.examples.starts, self.examples.digest_files_and_options()
+        # Values that no seed repeats cannot identify the data.
+        self.sample_digest = digest if self.is_repeatable else ""
+        hashed = self.sample_digest, self.examples.starts, self.examples.digest_files_and_options()
         self.digest = hash_nested_values((hashed, self.targets))
-        self.sample_digest = digest
 
     def iterate(self, requests: Sequence[BatchRequest]) -> Iterator[Any]:
         """Yield the batch of each request."""

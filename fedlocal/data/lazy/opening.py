@@ -40,9 +40,11 @@ from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.data.lazy.stream import (
     ACCUMULATING_MESSAGE,
     OVERWRITTEN_MESSAGE,
+    SAMPLE_SIZE,
     UNREPEATABLE_MESSAGE,
     ReproducibilityProbe,
     open_pair_stream,
+    remember_recent_reads,
     select_spaced_rows,
 )
 from fedlocal.data.lazy.structures import is_flat_xy_pair
@@ -92,7 +94,7 @@ class DatasetOpener:
         has_hooks: Whether a user's hooks read the batches, so every lazy set is collated.
         is_single: Whether the batch size is 1, so that examples may differ in shape.
         is_eager: Whether training runs eagerly, as for a `fedlocal.Method`. Loaders are then
-            collated, and lazy examples that are not reproducible or contain NaN only warn.
+            collated, and lazy examples that contain NaN only warn.
         cleanup: Restores the datasets' random generators; close it after the last dataset.
         has_drawn: Set once loading has used a global or unseeded random generator.
     """
@@ -130,10 +132,11 @@ class DatasetOpener:
             # Under one seed, generated test examples would repeat the training examples.
             offset = crc32(next(iter(datasets)).encode()) if is_evaluated else 0
             seed = None if self.seed is None else self.seed + offset
+            may_stream = self.stream is None and not is_evaluated
             joined = self._load_into_memory(
-                datasets, seed, may_collate=wants_stream and self.is_eager
+                datasets, seed, may_stream, may_collate=wants_stream and self.is_eager
             )
-            if self.stream is None and joined.is_random and not (joined.lazy or is_evaluated):
+            if may_stream and joined.is_random and not joined.lazy:
                 self.cleanup.close()
                 self.has_drawn = False
                 self.stream = True
@@ -164,15 +167,16 @@ class DatasetOpener:
         )
 
     def _load_into_memory(
-        self, datasets: Mapping[str, Any], seed: int | None, may_collate: bool
+        self, datasets: Mapping[str, Any], seed: int | None, may_stream: bool, may_collate: bool
     ) -> JoinedDatasets:
         """Load datasets of (x, y) pairs into memory, or else open them lazily.
 
-        With `may_collate`, pairs that fail validation are collated and reach the model unchanged.
+        With `may_stream`, the caller streams them if they are random. With `may_collate`, pairs
+        that fail validation are collated and reach the model unchanged.
         """
         try:
             raw_pairs, is_random = _load_xy_datasets_into_memory(
-                datasets, seed, self.cleanup, self.record_random_draw
+                datasets, seed, may_stream, self.cleanup, self.record_random_draw
             )
         except ValueError as error:
             is_ragged = isinstance(error, UnequalShapes) and not self.is_single
@@ -234,8 +238,14 @@ class DatasetOpener:
         faults = OVERWRITTEN_MESSAGE, UNREPEATABLE_MESSAGE
         faulty = next((one for one in sample if one.fault in faults), None)
         accumulating = [one.name for one in sample if one.fault == ACCUMULATING_MESSAGE]
+        if faulty is not None and faulty.fault == OVERWRITTEN_MESSAGE:
+            raise ValueError(faulty.fault.format(faulty.name))
         if faulty is not None:
-            self._report_irreproducibility(faulty.fault, faulty.name)
+            log.warning("%s", faulty.fault.format(faulty.name))
+        if faulty is not None and not self.is_eager:
+            # Workers would not share what they have read.
+            prefetcher.stop()
+            prefetcher = Prefetcher(lazy := remember_recent_reads(lazy, sample), workers=0)
         has_pairs = all(one.is_pair for one in sample) or any(map(is_hf_dataset, datasets.values()))
         is_converted = lazy.loaders and any(one.is_converted for one in sample)
         is_random = any(one.is_random for one in sample)
@@ -255,7 +265,10 @@ class DatasetOpener:
             except ValueError as error:
                 raise refusal or error from error.__cause__
             if not stream.is_repeatable and faulty is None:
-                self._report_irreproducibility(UNREPEATABLE_MESSAGE, f"a batch of {lazy.name}")
+                message = UNREPEATABLE_MESSAGE.format(f"a batch of {lazy.name}")
+                if not self.is_eager:
+                    raise ValueError(message)
+                log.warning("%s", message)
             elif stream.is_accumulating:
                 accumulating.append(f"a batch of {lazy.name}")
             x = CollatedInputs.from_stream(stream)
@@ -274,15 +287,6 @@ class DatasetOpener:
                 dataset = dataset.with_format("torch", columns=dataset.format["columns"])
             sets.append(open_lazy_dataset(dataset, name))
         return LazyExamples(sets)
-
-    def _report_irreproducibility(self, fault: str, name: str) -> None:
-        """Raise ValueError with the message template `fault`, filled with an example's name.
-
-        An eager run only warns, unless reading overwrites the stored values.
-        """
-        if not self.is_eager or fault == OVERWRITTEN_MESSAGE:
-            raise ValueError(fault.format(name))
-        log.warning("%s", fault.format(name))
 
 
 def warn_of_random_eval_transforms(dataset_name: str) -> None:
@@ -306,6 +310,7 @@ def can_stream(dataset: Any) -> bool:
 def _load_xy_datasets_into_memory(
     datasets_by_name: Mapping[str, Any],
     seed: int | None,
+    may_stream: bool,
     cleanup: ExitStack,
     on_random_draw: Callable[[], None],
 ) -> tuple[list[tuple[Any, Any]], bool]:
@@ -314,6 +319,7 @@ def _load_xy_datasets_into_memory(
     Args:
         datasets_by_name: The datasets, by their names in messages.
         seed: Seed of the random transforms; None leaves the global generators alone.
+        may_stream: Whether the caller streams random examples, whatever their generator.
         cleanup: Receives callbacks that restore the datasets' random generators and check their
             reproducibility. The caller closes it once all of the run's data are loaded.
         on_random_draw: Called if loading uses a global or unseeded random generator, so that the
@@ -369,28 +375,25 @@ def _load_xy_datasets_into_memory(
             pairs.append(extract_inputs_and_targets(peeked or dataset, name))
         if snapshot_global_rng_states() != global_states:
             on_random_draw()
-        elif generators.read_states() == dataset_states:
+        elif generators.read_states() == dataset_states and not may_stream:
             # A further read could take the numbers of a generator that later sets use too.
-            cleanup.callback(_detect_random_transforms, datasets, has_drawn=False)
+            cleanup.callback(_detect_random_transforms, datasets, _NUM_REREAD_EXAMPLES)
             return pairs, False
-    return pairs, _detect_random_transforms(datasets, has_drawn=True)
+    return pairs, _detect_random_transforms(datasets, SAMPLE_SIZE, may_stream)
 
 
-def _detect_random_transforms(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
-    """Reread a few examples with different seeds, and return whether any has a random transform.
+def _detect_random_transforms(
+    datasets: Mapping[str, Any], count: int, may_stream: bool = False
+) -> bool:
+    """Reread `count` examples, and return whether any of them gives different values.
 
-    More examples are reread if loading `has_drawn` random numbers. A warning is logged if an
-    example differs between reads with the same seed.
+    A warning is logged if one differs under the same seed, unless a stream is going to say so.
     """
     lazy = LazyExamples([open_lazy_dataset(one, name) for name, one in datasets.items()])
-    count = lazy.starts[-1]
-    if has_drawn:
-        rows = select_spaced_rows(count)
-    else:
-        rows = select_spaced_rows(count, _NUM_REREAD_EXAMPLES)
-    sample = ReproducibilityProbe(rows).read_from(lazy)
-    for example in [one for one in sample if one.fault][:1]:
-        log.warning("%s", example.fault.format(example.name))
+    sample = ReproducibilityProbe(select_spaced_rows(lazy.starts[-1], count)).read_from(lazy)
+    faulty = next((one for one in sample if one.fault), None)
+    if faulty is not None and not (may_stream and faulty.fault == UNREPEATABLE_MESSAGE):
+        log.warning("%s", faulty.fault.format(faulty.name))
     return any(one.is_random for one in sample)
 
 

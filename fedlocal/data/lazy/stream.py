@@ -6,9 +6,12 @@ dataset's examples before a stream is opened.
 
 import hashlib
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
+from copy import copy
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from math import prod
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -43,15 +46,17 @@ log = get_logger(__name__)
 _MAX_BLOCK_EXAMPLES = 32
 
 # Number of evenly spaced examples that are checked and hashed when sets are opened.
-_SAMPLE_SIZE = 16
+SAMPLE_SIZE = 16
 # Number of examples from which a pass that only collects targets is reported.
 _LONG_PASS_EXAMPLES = 10_000
+# The numbers in the examples that `remember_recent_reads` keeps, and the least and most examples.
+_REMEMBERED_NUMBERS, _REMEMBERED_EXAMPLES = 1 << 26, (32, 1 << 14)
 # Types of inputs and targets that streamed pairs keep.
 _PRESERVED_DTYPES = ("float32", "float64", "int64", "int")
 UNREPEATABLE_MESSAGE = (
-    "{} differs between two reads with the same seed, so the run cannot be repeated; do not change"
-    " stored rows, and draw from the global generator of Python, NumPy or PyTorch, or from a"
-    " generator that is an attribute of the Dataset or the collate_fn"
+    "{} differs between two reads with the same seed, so no other run or resume repeats these"
+    " numbers; do not change stored rows, and draw from the global generator of Python, NumPy or"
+    " PyTorch, or from a generator that is an attribute of the Dataset or the collate_fn"
 )
 OVERWRITTEN_MESSAGE = (
     "reading {} changes its stored values in place, so each further read gives other data; let"
@@ -376,8 +381,8 @@ class ExampleMetadata(NamedTuple):
         is_pair: Whether the example is a plain pair (x, y).
         is_converted: Whether streaming the pair would convert x or y, for example from float16, so
             that its batches would differ from those of a `DataLoader`.
-        is_random: Whether another seed changes the example. Only a `ReproducibilityProbe` sets this
-            field and `fault`.
+        is_random: Whether another read may change the example. Only a `ReproducibilityProbe` sets
+            this field and `fault`.
         fault: Template of a message that says why repeated reads of the example differ, or "".
     """
 
@@ -414,10 +419,9 @@ class ReproducibilityProbe(MetadataRequest):
         example = _extract_example_metadata(item, source.describe_item(row))
         first = hash_nested_values(item)
         if hash_nested_values(source.read_item(row, seed)) != first:
-            fault = (
-                UNREPEATABLE_MESSAGE if hash_nested_values(item) == first else OVERWRITTEN_MESSAGE
-            )
-            return example._replace(fault=fault)
+            if hash_nested_values(item) != first:
+                return example._replace(fault=OVERWRITTEN_MESSAGE)
+            return example._replace(is_random=True, fault=UNREPEATABLE_MESSAGE)
         if hash_nested_values(source.read_item(row, seed ^ 1)) == first:
             return example
         # An in-place cutout is idempotent under one seed, but another seed's erasure persists.
@@ -425,7 +429,28 @@ class ReproducibilityProbe(MetadataRequest):
         return example._replace(is_random=True, fault="" if is_restored else ACCUMULATING_MESSAGE)
 
 
-def select_spaced_rows(num_examples: int, max_rows: int = _SAMPLE_SIZE) -> IntArray:
+@dataclass(eq=False)
+class _RememberedDataset(LazyDataset):
+    """A dataset whose examples come from `recall`, given the dataset, the index and the seed."""
+
+    recall: Callable[[LazyDataset, int, int], Any] = LazyDataset.read_item
+
+    def read_item(self, index: int, seed: int) -> Any:
+        # A `collate_fn` may remove entries of its examples.
+        return copy(self.recall(self, index, seed))
+
+
+def remember_recent_reads(
+    examples: LazyExamples, sample: Sequence[ExampleMetadata]
+) -> LazyExamples:
+    """Let examples that ignore their seed repeat, while one step or check reads them again."""
+    numbers = max(sum(map(prod, one.shapes)) for one in sample)
+    size = int(np.clip(_REMEMBERED_NUMBERS // max(1, numbers), *_REMEMBERED_EXAMPLES))
+    recall = lru_cache(size)(LazyDataset.read_item)
+    return LazyExamples([_RememberedDataset(**vars(one), recall=recall) for one in examples.sets])
+
+
+def select_spaced_rows(num_examples: int, max_rows: int = SAMPLE_SIZE) -> IntArray:
     """Return up to `max_rows` evenly spaced indices into a dataset of `num_examples` examples."""
     return np.unique(np.linspace(0, num_examples - 1, max_rows).astype(np.int64))
 

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Subset
 from torch.utils.data import Dataset as TorchDataset
 
 from fedlocal.data.arrays import as_tensor, format_dtype
@@ -207,12 +207,8 @@ def infer_client_id_kwargs(
     """
     train, *tests = splits
     if train.is_per_client:
-        if len(train.sets_by_name) == 2 and not tests and not needs_client_ids():
-            log.warning(
-                "dataset %s: a list of two sets is two clients, which partition=natural confirms;"
-                " for a training set and a test set, return a tuple",
-                dataset_name,
-            )
+        if not tests:
+            _check_sets_are_clients([*train.sets_by_name.values()], dataset_name, needs_client_ids)
         return _client_id_kwargs_from_list(splits, dataset_name)
     if not train.has_client_ids:
         return {}
@@ -225,6 +221,33 @@ def infer_client_id_kwargs(
         return {}
     names, ids = _factorize_client_ids(splits, dataset_name)
     return _build_client_id_kwargs(names, ids, dataset_name) | {"has_optional_ids": True}
+
+
+def _check_sets_are_clients(
+    sets: Sequence[Any], dataset_name: str, is_confirmed: Callable[[], bool]
+) -> None:
+    """Refuse a list that looks like `random_split`'s training, validation and test examples.
+
+    Such parts are two subsets of one set, or three of which the first has most of the examples.
+    Any other list of two sets gives a warning.
+    """
+    parts = [one.dataset if isinstance(one, DataLoader) else one for one in sets]
+    wholes = {id(one.dataset) if isinstance(one, Subset) else None for one in parts}
+    are_parts = len(wholes) == 1 and None not in wholes
+    has_main_part = are_parts and len(parts) == 3 and len(parts[0]) > sum(map(len, parts[1:]))
+    if not (len(parts) == 2 or has_main_part) or is_confirmed():
+        return
+    if are_parts:
+        raise ValueError(
+            f"dataset {dataset_name} returns a list of {len(parts)} parts of one set, as"
+            " random_split does, and the run would train on all of them; return a tuple (training"
+            " set, test set), or give partition=natural if each part is a client"
+        )
+    log.warning(
+        "dataset %s: a list of two sets is two clients, which partition=natural confirms; for a"
+        " training set and a test set, return a tuple",
+        dataset_name,
+    )
 
 
 def _factorize_client_ids(

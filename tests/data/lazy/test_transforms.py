@@ -148,13 +148,34 @@ def test_generators_that_a_dataset_holds_are_seeded_too():
     torch.testing.assert_close(expected, run(Method(0.2, 3)), rtol=0, atol=1e-13)
 
 
-def test_transforms_that_ignore_the_seed_are_refused():
-    class Unseeded(Noisy):
-        def __getitem__(self, index):
-            return np.random.default_rng().normal(size=5), 0
+MODULE_GENERATOR = np.random.default_rng(0)
+HIDDEN_DRAWS = {
+    "new": lambda: np.random.default_rng().random(),
+    "module": lambda: MODULE_GENERATOR.random(),
+    "system": lambda: random.SystemRandom().random(),
+}
 
-    with pytest.raises(ValueError, match="example 0 of client 0 differs between two reads"):
-        simulate(FEDAVG, [Unseeded(*TEST)], stream=True)
+
+@pytest.mark.parametrize("draw", HIDDEN_DRAWS)
+@pytest.mark.parametrize("method", [FEDAVG, Method(0.2, 3)], ids=["slots", "method"])
+def test_examples_are_read_anew_whatever_their_generator(method, draw, tmp_path, caplog):
+    class Hidden(Noisy):
+        def __getitem__(self, index):
+            self.reads += 1
+            # Too small to change the training.
+            return self.x[index] * (1 + 1e-14 * HIDDEN_DRAWS[draw]()), self.y[index]
+
+    def train(rounds, **given):
+        sets = create_sets(Hidden)
+        result = simulate(method, sets, rounds=rounds, **given)
+        return result, sum(one.reads for one in sets)
+
+    (_, few), (result, many) = train(1, resume=tmp_path), train(3)
+    assert many - few >= 2 * 3 * len(draw_clients())
+    assert "no other run or resume repeats these numbers" in caplog.text
+    expected = simulate(method, draw_clients(), rounds=3).params
+    torch.testing.assert_close(result.params, expected, rtol=0, atol=1e-11)
+    torch.testing.assert_close(train(3, resume=tmp_path)[0].params, expected, rtol=0, atol=1e-11)
 
 
 @pytest.mark.parametrize("method", [FEDAVG, Method(0.2, 3)], ids=["slots", "method"])

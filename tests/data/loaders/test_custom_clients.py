@@ -11,6 +11,7 @@ from torch.utils.data import TensorDataset
 
 from fedlocal.builders.run import build
 from fedlocal.data.lazy.attributes import read_per_example_attribute
+from fedlocal.data.lazy.examples import BatchRequest
 from fedlocal.data.lazy.sources import Source
 from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.settings.compose import compose
@@ -202,7 +203,7 @@ def test_each_client_keeps_its_sampler():
     [
         ("data", "partition=natural K=2", 2, "K=2 merges the 3 clients of load"),
         ("split(data)", "partition=iid", 3, "does not use the clients of load"),
-        ("random_split(plain(), [70, 20])", "", 2, "a list of two sets is two clients"),
+        ("[plain(), plain()]", "", 2, "a list of two sets is two clients"),
         ("random_split(data, [30] * 3)", "", 3, "because its list defines the clients"),
         ("split(data)[:2], data", "evaluate.clients=true", 2, "30 of 90 test examples have"),
         ("[plain(), DataLoader(plain(), 4, drop_last=True)]", "K=1", 1, "differ in drop_last"),
@@ -219,6 +220,7 @@ def test_warnings(result, line, count, message, caplog):
     ("result", "line", "message"),
     [
         ("data", "K=4", "K=3 gives each id a client"),
+        ("split(data), data, split(data)", "", "one test set, or both in this order"),
         ("plain()", "", "return a list of sets, or set that attribute"),
         ("Subset(tag(data, sites[1:]), rows[:9])", "", "of 90 examples has 89 client_ids"),
         ("data + plain()", "", "has no client_ids, but other parts do"),
@@ -292,3 +294,58 @@ def test_ids_that_a_wrapper_forwards_get_a_warning():
 def test_float_labels_are_quiet_with_a_stated_loss(has_loss, caplog):
     as_dataset(TensorDataset(torch.eye(2), torch.arange(2.0)), "load", has_loss=has_loss)
     assert ("read for regression" in caplog.text) != has_loss
+
+
+@pytest.mark.parametrize("sizes", [[70, 20], [45, 45], [20, 70], [70, 10, 10]])
+@pytest.mark.parametrize("wrap", ["one", "DataLoader(one, 4)"])
+def test_the_parts_of_a_random_split_are_clients_only_if_the_user_says_so(sizes, wrap):
+    parts = f"[{wrap} for one in random_split(plain(), {sizes})]"
+    with pytest.raises(ConfigError, match=r"would train on all of them.*partition=natural"):
+        build_job(parts, "")
+    assert [*map(len, build_job(parts).partition)] == sizes
+
+
+@pytest.mark.parametrize("line", ["", "dataset.stream=true", FORWARD, "dataset.limit=55"])
+def test_a_global_test_set_beside_those_of_the_clients(line):
+    result = "split(plain(), 0, 45), split(plain(), 45, 75), Subset(plain(), range(75, 90))"
+    sim = build_job(result, f"evaluate.clients=true {line}").simulation
+    assert read_rows(sim.client_test, sim.client_test.rows) == group(range(45, 75))
+    (tested,) = read_rows(sim.test, [np.arange(len(sim.test.y))])
+    assert {*tested} <= {*range(75, 90)} and len(tested) == (14 if "limit" in line else 15)
+
+
+def test_a_class_of_one_test_set_alone_has_an_output():
+    def create(*labels):
+        return TensorDataset(torch.zeros(len(labels), 2), torch.tensor(labels))
+
+    for own, shared in (2, 1), (1, 2):
+        made = [create(0, 1)], [create(own)], create(shared)
+        assert as_dataset(made, "mine.load", lambda: True).num_classes == 3
+
+
+def test_a_partition_of_the_user_gets_plain_lists():
+    Path("cuts.py").write_text(
+        "import numpy as np\n"
+        "def cut(labels, num_clients, seed, at, more):\n"
+        "    assert type(at) is list and more == {'a': [1]} and type(more['a']) is list\n"
+        "    return np.split(np.arange(len(labels)), at)\n"
+    )
+    line = "partition=own partition._target_=cuts.cut +partition.at=[9,30] +partition.more={a:[1]}"
+    assert [*map(len, build_job("plain()", f"{line} K=3").partition)] == [9, 21, 60]
+
+
+def test_a_built_in_model_trains_on_a_dataset_that_no_seed_repeats():
+    Path("hidden.py").write_text(
+        "import numpy as np, torch\n"
+        "class Noisy(torch.utils.data.Dataset):\n"
+        "    def __len__(self): return 60\n"
+        "    def __getitem__(self, at):\n"
+        "        noise = np.random.default_rng().normal(0, 0.1, 2)\n"
+        "        return torch.tensor(noise + np.eye(2)[at % 2]).float(), at % 2\n"
+        "def load(): return Noisy(), (torch.eye(2), torch.arange(2))\n"
+    )
+    job = build(compose("dataset=own dataset._target_=hidden.load K=2 partition=iid").cfg)
+    source = Source(job.simulation.clients.x, job.simulation.clients.y)
+    requests = (BatchRequest(np.arange(4), np.full(4, seed)) for seed in (1, 1, 2))
+    first, again, other = (batch[0] for batch in source.iterate([*requests]))
+    assert first.equal(again) and not first.equal(other)
