@@ -22,6 +22,7 @@ def test_follows_the_paper(tmp_path):
     x, y = np.concatenate(PROBLEM.features), np.concatenate(PROBLEM.targets)
     np.savez(tmp_path / "a.npz", x_train=x, y_train=y, client_ids=np.arange(K).repeat(SIZE))
     data = f"dataset=npz dataset.path={tmp_path}/a.npz model=linear loss=squared_error"
+    data += " model.bias=false"
     method = "strategy=ri_sgd strategy.mu=0.4 strategy.momentum=0.5 lr=0.05 H=4"
     sim = build(
         compose(f"{data} {method} rounds={ROUNDS} batch_size=0 dtype=float64").cfg
