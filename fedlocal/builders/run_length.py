@@ -12,12 +12,18 @@ from dataclasses import replace
 from math import ceil
 from typing import Any
 
+import numpy as np
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.methods.method import Method
-from fedlocal.rounds.cohorts.cohort import compute_relative_speeds
+from fedlocal.rounds.asynchronous import count_resting_clients
+from fedlocal.rounds.cohorts.cohort import (
+    compute_mean_seconds,
+    compute_relative_speeds,
+    compute_scheduled_steps,
+)
 from fedlocal.rounds.goal import is_budget_goal
-from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.simulation import Simulation, uses_real_arrival_order
 from fedlocal.settings.known_keys import (
     BY_STEPS_KEY,
     DECAY_STEPS_KEY,
@@ -40,6 +46,7 @@ from fedlocal.slots.inner.lr_schedules import (
 from fedlocal.slots.period import Epochs, Period, period_of
 from fedlocal.slots.period.adaptive import AdaComm, find_period_of_type, iter_nested_periods
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.flat_config import flatten, uses_differential_privacy
 from fedlocal.utils.run_warnings import get_logger
@@ -47,6 +54,10 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 _SCHEDULE_GROUPS = ("rate", "outer_rate")
+# The fraction of its default schedule by which an asynchronous client may end early or late.
+_PACE_TOLERANCE = 0.1
+# A clock may charge nothing.
+_SHORTEST_EXCHANGE_SECONDS = 1e-12
 
 # `Period.steps_in`: the local steps in a number of rounds, or None if they are unknown.
 StepCounter = Callable[[int], Any]
@@ -58,6 +69,7 @@ def fit_run_length(cfg: DictConfig, period: Period) -> None:
     Raises:
         ValueError: A horizon needs the number of rounds, which is not known in advance.
     """
+    _check_budget_needs_no_horizon(cfg)
     # The clock only takes steps away from the innermost period.
     *_, period = iter_nested_periods(period)
     is_known = period.steps_in(1) is not None
@@ -157,6 +169,19 @@ def _check_needs_no_rounds(cfg: DictConfig, period: Period) -> None:
         )
 
 
+def _check_budget_needs_no_horizon(cfg: DictConfig) -> None:
+    """Raise ValueError if a schedule follows `rounds`, which is only a limit under a budget."""
+    if not is_budget_goal(cfg.get("goal")):
+        return
+    shift = [key for key in _list_references_to_rounds(cfg, ("rate",)) if key == "rate.shift"]
+    if keys := " and ".join([*shift, *list_horizons_in_rounds(cfg)]):
+        raise ValueError(
+            f"{keys} would follow rounds={cfg.rounds}, but the budget of {cfg.goal.metric} decides"
+            f" where the run ends; state {keys} for the length of that run, which a run without"
+            " the schedule shows, or give steps or rounds in place of the budget"
+        )
+
+
 def list_horizons_in_rounds(cfg: DictConfig) -> list[str]:
     """Return the schedules' keys that refer to `rounds`; `fit_run_length` may pin them later."""
     # These schedules count steps.
@@ -166,6 +191,14 @@ def list_horizons_in_rounds(cfg: DictConfig) -> list[str]:
 
 
 def check_clock_adds_no_rounds(cfg: DictConfig, sim: Simulation, horizons: Sequence[str]) -> None:
+    """Raise ValueError if the clock gives a run or a client other rounds than the `horizons`."""
+    _check_slow_clients_add_no_rounds(cfg, sim, horizons)
+    _check_clients_keep_pace(cfg, sim, [key for key in horizons if key.startswith("rate.")])
+
+
+def _check_slow_clients_add_no_rounds(
+    cfg: DictConfig, sim: Simulation, horizons: Sequence[str]
+) -> None:
     """Raise ValueError if slow clients make a run that ends at `steps` outlast its schedules.
 
     The `horizons` are planned for the steps of the fastest client. An asynchronous round counts the
@@ -188,17 +221,42 @@ def check_clock_adds_no_rounds(cfg: DictConfig, sim: Simulation, horizons: Seque
         )
 
 
+def _check_clients_keep_pace(cfg: DictConfig, sim: Simulation, horizons: Sequence[str]) -> None:
+    """Raise ValueError if asynchronous clients would end far from the end of their schedule.
+
+    In the simulated order, a client's schedule counts that client's own exchanges.
+    """
+    if not horizons or sim.strategy.timing is not Timing.ASYNCHRONOUS:
+        return
+    if uses_real_arrival_order(sim):
+        return
+    paces = _estimate_exchanges_per_round(sim)
+    if np.abs(paces - 1).max() > _PACE_TOLERANCE:
+        raise ValueError(
+            f"{horizons[0]} would be the same for all clients, but each asynchronous client counts"
+            f" its own exchanges, of which this clock gives it {paces.min():.2g} to"
+            f" {paces.max():.2g} per round; state {horizons[0]}"
+            + f", or give period=by_speed rounds={cfg.rounds}, so that all clients keep pace"
+            * (find_period_of_type(sim.strategy.period, ScalesSteps) is None)
+        )
+
+
+def _estimate_exchanges_per_round(sim: Simulation) -> FloatArray:
+    """Return each client's mean number of exchanges in an asynchronous round, [K]."""
+    everyone = np.arange(len(sim.clients))
+    steps = compute_scheduled_steps(sim, sim.strategy.period.init(), 0, everyone)
+    seconds = compute_mean_seconds(sim, steps)
+    for size in (sim.messages.whole.nbytes, sim.messages.upload.nbytes):
+        seconds = seconds + sim.timer.travel_seconds(everyone, np.full(len(everyone), size))
+    # Under a limit of concurrency, all clients wait equally long for their next turn.
+    resting = count_resting_clients(sim)
+    seconds = seconds + seconds.mean() * resting / (len(everyone) - resting)
+    rates = 1 / np.maximum(seconds, _SHORTEST_EXCHANGE_SECONDS)
+    return rates / rates.mean()
+
+
 def choose_limits(cfg: DictConfig, method: Strategy | Method) -> tuple[int, int | None]:
     """Return a run's most rounds, and the local steps that end it; None if the rounds do."""
-    if is_budget_goal(cfg.get("goal")):
-        written: Any = OmegaConf.to_container(cfg, resolve=False)
-        for group in _SCHEDULE_GROUPS:
-            if "rounds}" in str(written.get(group)) or OmegaConf.select(cfg, f"{group}.by_steps"):
-                log.warning(
-                    "the schedule of %s is planned for %s rounds; if the budget of %s ends the run"
-                    " in another round, set the schedule's length yourself",
-                    group, cfg.rounds, cfg.goal.metric,
-                )  # fmt: skip
     if not cfg.stop_at_steps:
         return cfg.rounds, None
     is_strategy = isinstance(method, Strategy)

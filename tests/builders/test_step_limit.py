@@ -105,3 +105,52 @@ def test_a_decay_ends_with_the_run_whatever_the_clock(cli, here, settings, steps
 def test_a_run_without_a_horizon_makes_up_for_slow_clients(cli, here):
     run(cli, "strategy=async_diloco", UNEQUAL)
     assert [row["local_steps"] for row in read_rows(here / "run")] == [*range(3, 31, 3)]
+
+
+@pytest.mark.parametrize("method", ["async_local_sgd", "fedbuff", "fedasync", "ad_psgd"])
+def test_a_schedule_that_fast_clients_would_outrun_is_refused_with_remedies(cli, here, method):
+    given = f"strategy={method}", "rate=linear", UNEQUAL, "clock.latency_seconds=0"
+    refusal = cli(*SMALL, *given, "hydra.run.dir=run").err
+    assert "gives it 0.35 to 1.6 per round; state rate.rounds, or give period=by_speed" in refusal
+    assert "passed the end" not in run(cli, *given, "rate.rounds=11")
+    paced = *SMALL, *given, "period=by_speed", "rounds=6", "hydra.run.dir=paced"
+    assert "period=by_speed rounds=6," in refusal and cli(*paced).code == 0
+    assert read_rows(here / "paced")[-1]["lr"] < 0.03
+
+
+@pytest.mark.parametrize("settings", ["rate=cosine", f"rate=inverse_time {UNEQUAL}"])
+def test_asynchronous_clients_that_keep_pace_or_count_steps_need_no_horizon(cli, settings):
+    run(cli, "strategy=async_local_sgd", *settings.split())
+
+
+BUDGET = "goal.metric=uplink_bytes", "goal.target=20000"
+
+
+@pytest.mark.parametrize(
+    ("settings", "key", "value"),
+    [
+        ("rate=cosine", "rate.rounds", 4),
+        ("rate=warmup_cosine rate.steps=2", "rate.rate.rounds", 4),
+        ("rate=step", "rate.at", "[1,2]"),
+        ("rate=inverse_time", "rate.shift", 2),
+        ("rate=linear strategy=fedlocal.Method", "rate.rounds", 4),
+        ("rate=cosine rate.rounds=4 strategy=diloco outer_rate=cosine", "outer_rate.rounds", 4),
+    ],
+)
+def test_a_schedule_under_a_budget_needs_a_stated_length(cli, here, settings, key, value):
+    refusal = cli(*SMALL, *BUDGET, *settings.split(), "hydra.run.dir=run").err
+    assert f"budget of uplink_bytes decides where the run ends; state {key} for" in refusal
+    run(cli, *BUDGET, *settings.split(), f"{key}={value}")
+    rates = [row["lr"] for row in read_rows(here / "run")]
+    assert len(rates) == 4 and rates[-1] < 0.3 * rates[0]
+
+
+@pytest.mark.parametrize("goal", ["goal.target=0.999", "goal.patience=9 goal.metric=test_loss"])
+def test_other_goals_keep_the_planned_schedule(cli, here, goal):
+    run(cli, "rate=linear", *goal.split())
+    assert read_rows(here / "run")[-1]["lr"] == pytest.approx(0.01)
+
+
+def test_a_run_that_began_without_a_budget_keeps_its_schedule_under_one(cli):
+    run(cli, "rate=cosine")
+    assert cli("resume=run", *BUDGET).code == 0

@@ -91,11 +91,9 @@ def test_an_impossible_budget_is_refused(options, message):
 
 
 @pytest.mark.extended
-def test_privacy_refuses_a_budget_and_a_schedule_warns(cli):
+def test_privacy_refuses_a_budget(cli):
     outcome = cli(*TIMED, "goal.target=1", "privacy=client")
     assert outcome.code and "the costs of the sampled clients" in outcome.err
-    outcome = cli(*TIMED, "goal.target=0.1", "rate=cosine")
-    assert "planned for 100 rounds; if the budget of sim_seconds" in outcome.out + outcome.err
 
 
 def test_a_search_does_not_optimize_the_budget():

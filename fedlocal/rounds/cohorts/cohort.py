@@ -102,15 +102,19 @@ def compute_scheduled_steps(
 
 def compute_relative_speeds(sim: Simulation) -> FloatArray:
     """Return each client's mean steps per second, divided by those of the fastest client, [K]."""
+    seconds = compute_mean_seconds(sim, np.ones(len(sim.clients), dtype=np.int64))
+    return np.divide(seconds.min(), seconds, out=np.ones(len(seconds)), where=seconds > 0)
+
+
+def compute_mean_seconds(sim: Simulation, steps: IntArray) -> FloatArray:
+    """Return the mean simulated seconds in which each client takes its `steps`, [K]."""
     clock = sim.timer
-    everyone = np.arange(len(sim.clients))
     if isinstance(clock.law, Trace):
         # The only law whose mean is not 1.
         clock = replace(clock, law=Trace.of(np.mean(clock.law.rows, 0, keepdims=True)))
     else:
         clock = replace(clock, law="constant")
-    seconds = clock.compute_seconds(everyone, np.ones_like(everyone), 0, sim.seed)
-    return np.divide(seconds.min(), seconds, out=np.ones(len(seconds)), where=seconds > 0)
+    return clock.compute_seconds(np.arange(len(steps)), steps, 0, sim.seed)
 
 
 def restrict_plan_members(plan: RoundPlan, indices: IntArray) -> RoundPlan:
