@@ -44,7 +44,9 @@ from fedlocal.utils.files.run_layout import (
     REQUESTED_STEPS,
     STATE,
     SUMMARY,
+    insert_before_extension,
 )
+from fedlocal.utils.files.selection import choose_model_suffix
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import BufferSpec, ParamSpec
 
@@ -58,7 +60,8 @@ def locate_weights(setting: str) -> Path:
     """
     path = Path(setting)
     if (path / SUMMARY).is_file():
-        return path / MODEL
+        suffix = choose_model_suffix(read_source_summary(path / MODEL))
+        return path / insert_before_extension(MODEL, suffix)
     return path / CHECKPOINT if has_checkpoint(path / CHECKPOINT) else path
 
 

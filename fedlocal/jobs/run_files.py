@@ -120,11 +120,10 @@ def write_run_results(
     # Remove stale predictions: an extended run may diverge, and then writes no new ones.
     delete_file(folder / PREDICTIONS)
     site = str(job.test_part.client) if isinstance(job.test_part, Site) else ""
-    selected = result if result.divergence else result.best or result
     if isinstance(sim, Simulation):
-        predictions = compute_test_predictions(sim, selected, site)
+        predictions = compute_test_predictions(sim, result, site)
     else:
-        predictions = compute_method_test_predictions(sim, selected, site)
+        predictions = compute_method_test_predictions(sim, result, site)
     if predictions is not None:
         predictions = predictions._replace(group=_list_predicted_groups(job, is_site=bool(site)))
         write_atomically(folder / PREDICTIONS, predictions.save)

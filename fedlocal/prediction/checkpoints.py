@@ -65,6 +65,7 @@ from fedlocal.utils.files.run_layout import (
     PREPARATION,
     VOCABULARY,
 )
+from fedlocal.utils.files.selection import MODEL_ROUND
 from fedlocal.utils.run_warnings import get_logger, suppress_warnings
 from fedlocal.utils.user_code import read_signature
 from fedlocal.vectors.global_rng import use_global_seed
@@ -177,12 +178,12 @@ def export_checkpoint_for_prediction(
 
     `fedlocal.predict` uses this to read the last checkpoint as if the run had ended there.
 
-    `include_best` adds the models of the best round so far. `uses_client` says whether the caller
+    Without `include_best`, the best round so far is ignored. `uses_client` says whether the caller
     needs a personalized model.
 
     Returns:
         The entries of summary.json that prediction needs: `config` and, where they apply,
-        `own_models` (the kind of personalized models) and `best_round`.
+        `own_models` (the kind of personalized models) and the numbers of the saved rounds.
 
     Raises:
         FileNotFoundError: The run trained on neither tabular data nor images.
@@ -222,7 +223,6 @@ def export_checkpoint_for_prediction(
             f"{folder} is unfinished, and its model is the mean of models that the sites hold;"
             " after `fedlocal-deploy stop`, predict with models/ at a site"
         )
-    best_so_far = checkpoint.progress.best
     progress = checkpoint.progress if include_best else checkpoint.progress._replace(best=None)
     result = create_trainer(sim).build_result(expand_deduplicated_tensors(progress))
     result.save_files(output_folder)
@@ -242,9 +242,11 @@ def export_checkpoint_for_prediction(
             " of the column %s",
             cfg.dataset.client,
         )
-    personal_entry = {"own_models": result.own_models} if result.own_models else {}
-    best_round = {} if best_so_far is None else {"best_round": best_so_far.state.round_index}
-    return {"config": OmegaConf.to_container(cfg, resolve=True)} | personal_entry | best_round
+    entries: dict[str, Any] = {"own_models": result.own_models} if result.own_models else {}
+    if result.best is not None:
+        summary = result.summary()
+        entries |= {key: summary[key] for key in ("round", "best_round", MODEL_ROUND, "divergence")}
+    return {"config": OmegaConf.to_container(cfg, resolve=True)} | entries
 
 
 def _rebuild_job_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:

@@ -37,13 +37,11 @@ from fedlocal.utils.files.run_layout import (
     SUMMARY,
     insert_before_extension,
 )
-from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.files.selection import choose_model_suffix
 from fedlocal.utils.text import escape_csv_cell
 
 if TYPE_CHECKING:
     from pandas import DataFrame
-
-log = get_logger(__name__)
 
 
 @working_directory_on_sys_path()
@@ -57,8 +55,8 @@ def predict(
     """Apply the model that a run trained on a table or on images to new rows or image files.
 
     The rows get the same preprocessing as the training examples: imputation, encoding and scaling,
-    with the same missing-value codes and units. For an unfinished run, the model of its last
-    checkpoint is used.
+    with the same missing-value codes and units. An unfinished run has the model that it would have
+    if it had ended at its last checkpoint.
 
     Args:
         folder: The run folder, or `models/RUN` in the folder of a site of a deployment.
@@ -69,8 +67,9 @@ def predict(
         client: The client whose personalized model is used, as a number from 0 to K - 1 or as a
             name. None uses the global model, if the run has one. A site's folder holds one model,
             which is the site's personalized model if it has one.
-        best: True uses the model of the round that `checkpoint.best` kept, and False the model of
-            the last round. None also uses the last round, and warns if the run kept a best one.
+        best: None uses the run's model: that of the round which `checkpoint.best` or patience has
+            selected, or else that of the last round. True requires the best round, and False uses
+            the last round.
         scoring: Whether the outputs are logits or probabilities, for a folder without
             `scoring.json`. Its fields take precedence over those of that file.
 
@@ -94,13 +93,15 @@ def predict(
             raise ValueError(
                 f"{folder} holds only the model of site {stored.site}; leave out client={client!r}"
             )
-        if best:
+        is_best = stored.last_round is not None
+        is_last = stored.last_round in (None, stored.round)
+        if best is not None and not (is_best if best else is_last):
             raise ValueError(
                 f"{folder} holds only the model of site {stored.site} after round {stored.round};"
-                " leave out best=True, or give the run folder"
+                f" leave out best={best}, or give the run folder"
             )
         site_summary = {"config": stored.config, "client": stored.clients[0]}
-        return _predict_from_files(folder, folder, site_summary, rows, None, best, scoring)
+        return _predict_from_files(folder, folder, site_summary, rows, None, None, scoring)
     if (folder / SUMMARY).exists():
         summary = read_runs([folder])[0].summary
         return _predict_from_files(folder, folder, summary, rows, client, best, scoring)
@@ -114,7 +115,7 @@ def predict(
         )
     with TemporaryDirectory(ignore_cleanup_errors=True) as export_dir:
         summary = export_checkpoint_for_prediction(
-            folder, Path(export_dir), include_best=bool(best), uses_client=client is not None
+            folder, Path(export_dir), include_best=best is not False, uses_client=client is not None
         )
         return _predict_from_files(folder, Path(export_dir), summary, rows, client, best, scoring)
 
@@ -136,20 +137,12 @@ def _predict_from_files(
     cfg = OmegaConf.create(summary["config"])
     assert isinstance(cfg, DictConfig)
     preprocessing = read_preprocessing(model_dir)
-    best_round = summary.get("best_round")
-    if best and best_round is None:
+    if best and summary.get("best_round") is None:
         raise ValueError(
             f"{folder} has no best model; leave out best=True, or run with"
             " checkpoint.best=validation_loss to keep one"
         )
-    if best is None and best_round is not None:
-        log.warning(
-            "%s: the model of the last round predicts; best=True uses the best model, of round %d,"
-            " and best=False silences this warning",
-            folder,
-            best_round,
-        )
-    suffix = ".best" if best else ""
+    suffix = choose_model_suffix(summary, best)
     client_index = (
         None if client is None else _resolve_client_index(client, folder, model_dir, cfg.K)
     )
@@ -169,7 +162,7 @@ def _load_requested_model(
 ) -> nn.Module:
     """Load the global model, or the personalized model of `client`, from `model_dir`.
 
-    `suffix` is ".best" for the best round and "" for the last. `folder` names the run in errors.
+    `suffix` is that of the files of the requested round. `folder` names the run in errors.
     """
     check_not_adapter_only(get_client_model_path(model_dir, client or 0, suffix).with_suffix(""))
     check_not_adapter_only(model_dir / insert_before_extension(MODEL, suffix))

@@ -138,7 +138,8 @@ def _choose_best_round(
     On a tie the earlier round is kept. A round without a finite value is never the best.
     """
     if criterion is None:
-        return best
+        # A resume may have dropped the criterion, and its round must not remain the run's model.
+        return None
     value = row[criterion.column]
     if value is None or not isfinite(value):
         return best
@@ -231,7 +232,7 @@ class Trainer(ABC):
 
     def build_model(self, progress: Progress) -> nn.Module:
         """Return the global model; override this if a whole result is expensive."""
-        return self.build_result(progress).model
+        return self.build_result(progress._replace(best=None)).model
 
     def collect_weights(self, state: State) -> dict[str, Tensor]:
         """Return the entries of the global model's `state_dict` that training changes, if any."""

@@ -51,7 +51,7 @@ def test_a_result_saves_the_epsilon_of_all_rounds(here):
     result.save(here / "last")
     result.best.save(here / "best")
     found = [read_dp_guarantee(file) for file in here.glob("*/model*.safetensors")]
-    assert found == [Guarantee(result.privacy["epsilon"], 1e-5)] * 3
+    assert found == [Guarantee(result.privacy["epsilon"], 1e-5)] * 4
     assert result.best.privacy["epsilon"] < result.privacy["epsilon"] < inf
 
 

@@ -1,4 +1,4 @@
-"""`predict` says which of a run's models it uses, and takes the best one on request."""
+"""`predict` uses the model of the selected round, and that of the last round on request."""
 
 import json
 
@@ -36,13 +36,34 @@ def test_each_model_has_the_loss_that_the_summary_states(cli, here, capsys):
     assert cli(*RUN, *FIRST, "rounds=3", "hydra.run.dir=run").code == 0
     summary = json.loads((here / "run/summary.json").read_text())
     assert summary["best_test_loss"] > summary["test_loss"] + 0.01
-    for best, key in ((True, "best_test_loss"), (False, "test_loss")):
+    for best, key in ((None, "best_test_loss"), (True, "best_test_loss"), (False, "test_loss")):
         found = loss_of(fedlocal.predict("run", "new.csv", best=best))
         assert found == pytest.approx(summary[key], rel=1e-5)
     assert capsys.readouterr().out == ""
-    assert loss_of(fedlocal.predict("run", "new.csv")) == found
-    (line,) = capsys.readouterr().out.splitlines()
-    assert "the model of the last round predicts; best=True uses the best model, of round 1" in line
+
+
+def test_a_folder_whose_main_files_are_of_the_last_round_is_read_by_the_same_rule(cli, here):
+    assert cli(*RUN, *FIRST, "rounds=3", "hydra.run.dir=run").code == 0
+    run = here / "run"
+    summary = json.loads((run / "summary.json").read_text())
+    del summary["model_round"]
+    (run / "summary.json").write_text(json.dumps(summary))
+    (run / "model.last.safetensors").replace(run / "model.safetensors")
+    (run / "SHA256SUMS").unlink()
+    for best, key in ((None, "best_test_loss"), (False, "test_loss")):
+        found = loss_of(fedlocal.predict("run", "new.csv", best=best))
+        assert found == pytest.approx(summary[key], rel=1e-5)
+    assert cli(*RUN, "rounds=0", "model.initial_weights=run", "hydra.run.dir=again").code == 0
+    again = json.loads((here / "again/summary.json").read_text())
+    assert again["test_loss"] == pytest.approx(summary["best_test_loss"], rel=1e-5)
+
+
+def test_a_resume_continues_from_the_last_round(cli, here):
+    assert cli(*RUN, *FIRST, "rounds=2", "hydra.run.dir=run").code == 0
+    assert cli("resume=run", "rounds=4").code == 0
+    assert cli(*RUN, "rounds=4", "hydra.run.dir=plain").code == 0
+    last = (here / "run/model.last.safetensors").read_bytes()
+    assert last == (here / "plain/model.safetensors").read_bytes()
 
 
 @pytest.mark.parametrize(
@@ -55,11 +76,11 @@ def test_the_best_model_of_an_unfinished_run(cli, stopped, capsys, strategy, cli
     assert cli(*given, "rounds=1", "hydra.run.dir=short").code == 0
     expected = fedlocal.predict("short", "new.csv", client)
     for folder in ("finished", "stopped"):
-        answers = fedlocal.predict(folder, "new.csv", client, best=True)
-        pd.testing.assert_frame_equal(answers, expected)
+        for best in (None, True):
+            answers = fedlocal.predict(folder, "new.csv", client, best)
+            pd.testing.assert_frame_equal(answers, expected)
     assert "this is its best model so far, after round 1" in capsys.readouterr().out
-    assert not fedlocal.predict("stopped", "new.csv", client).equals(expected)
-    assert "best=True uses the best model, of round 1" in capsys.readouterr().out
+    assert not fedlocal.predict("stopped", "new.csv", client, best=False).equals(expected)
 
 
 def test_an_unfinished_run_with_a_batch_size_per_client(cli, stopped):  # noqa: F811

@@ -92,6 +92,8 @@ def write_models(
     scoring = ScoringRecord(get_scoring_settings(node.sim).scoring)
     described = {PREPARATION: node.preprocessing, IMAGE_FORMAT: node.image_format, SCORING: scoring}
     inputs = {name: one.to_json() for name, one in described.items() if one is not None}
+    is_selected = "selected_round" in closing
+    model_round = int(str(closing.get("selected_round", plan.round_index)))
     members = plan.members.tolist()
     is_shared = not is_personalized or len(members) == 1
     for client, model in zip(members, models, strict=True):
@@ -99,16 +101,17 @@ def write_models(
             run=request.run,
             site=task.site.name,
             clients=members if is_shared else [client],
-            round=plan.round_index,
+            round=model_round,
             is_finished=bool(closing["finished"]),
             is_personalized=is_personalized,
             config=config,
+            last_round=plan.round_index if is_selected else None,
         )
         model_folder = folder if is_shared else folder / str(client)
         write_site_model(model_folder, *model, inputs, metadata, guarantee)
         if is_shared:
             break
-    notice = f"the model after round {plan.round_index} is in {folder}"
+    notice = f"the model after round {model_round} is in {folder}"
     print(escape_control_characters(notice), flush=True)
 
 

@@ -363,16 +363,20 @@ def map_clients_to_partitions(num_clients: int, num_partitions: int) -> IntArray
 
 
 def encode_run_end_notice(
-    run_name: str, is_finished: bool, guarantee: Guarantee | None = None
+    run_name: str,
+    is_finished: bool,
+    guarantee: Guarantee | None = None,
+    selected_round: int | None = None,
 ) -> RecordDict:
     """Encode the records that tell a site that the run has ended, so that it saves the model.
 
     `run_name` names the folder at the sites, and `is_finished` is False if the run was stopped.
+    `selected_round` is the round of the model if the run selects one.
     """
-    privacy = {} if guarantee is None else guarantee._asdict()
-    return RecordDict(
-        {CLOSING: ConfigRecord({"name": run_name, "finished": is_finished, **privacy})}
-    )
+    notice: dict[str, Any] = {"name": run_name, "finished": is_finished}
+    notice |= {} if guarantee is None else guarantee._asdict()
+    notice |= {} if selected_round is None else {"selected_round": selected_round}
+    return RecordDict({CLOSING: ConfigRecord(notice)})
 
 
 def encode_global_model(

@@ -2,6 +2,7 @@
 
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from flwr.app import RecordDict
@@ -32,11 +33,12 @@ from fedlocal.rounds.evaluations.evaluated_model import (
     has_per_client_models,
     plan_evaluation,
 )
+from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.loop import State
 from fedlocal.runs.results.tensor_files import get_dp_guarantee
 from fedlocal.utils.files.run_layout import MODEL
+from fedlocal.utils.files.selection import select_round
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -45,19 +47,20 @@ log = get_logger(__name__)
 def deliver_models(
     sim: AnySimulation,
     registry: SiteRegistry,
-    state: State,
+    progress: Progress,
     folder: Path,
     model_folder_name: str,
     is_finished: bool,
 ) -> bool:
     """Have each connected site save the trained model; return whether no site still lacks it.
 
-    A site saves the global model, or its clients' personalized models. Sites that already have this
-    round's model, or that do not store models, are skipped.
+    A site saves the run's global model, or its clients' personalized models. Sites that have been
+    served after this round, or that do not store models, are skipped.
 
-    `folder` is the run's folder, with the model of the last round, and `model_folder_name` names
-    the model's folder at the sites. `is_finished` is False if the run was stopped.
+    `folder` is the run's folder, with its model, and `model_folder_name` names the model's folder
+    at the sites. `is_finished` is False if the run was stopped.
     """
+    state: Any = progress.state
     sites = registry.sites
     rounds_done = state.round_index
     clients = {
@@ -70,16 +73,21 @@ def deliver_models(
         return True
     guarantee = None if sim.account is None else get_dp_guarantee(sim.account.report(rounds_done))
     ids = np.concatenate([*clients.values()])
-    closing = encode_run_end_notice(model_folder_name, is_finished, guarantee)
+    is_personal = (
+        sim.keeps_models if isinstance(sim, MethodSimulation) else is_personalized(sim, state)
+    )
+    # The sites keep no personal parts of earlier rounds.
+    best = None if is_personal else progress.best
+    selected = select_round(best.state.round_index, state.divergence) if best else None
+    source = best.state if best and selected else state
+    closing = encode_run_end_notice(model_folder_name, is_finished, guarantee, selected)
     if isinstance(sim, MethodSimulation):
-        is_personal = sim.keeps_models
         nodes = sim.population
         assert isinstance(nodes, MethodNodes)
-        model = EMPTY_PAYLOAD if is_personal else _pack_method_model(sim, state)
+        model = EMPTY_PAYLOAD if is_personal else _pack_method_model(sim, source)
         write_requests = partial(nodes.write_requests, state, dict.fromkeys(ids.tolist(), model))
         requests = nodes.create_requests(sim, state, ids.tolist())
     else:
-        is_personal = is_personalized(sim, state)
         requests = build_round_requests(sim, state.clients, plan_evaluation(state, ids))
         if is_personal:
             write_requests = partial(serialize_requests, sim, state, registry.run_spec, sites=sites)
@@ -89,8 +97,8 @@ def deliver_models(
                 # The file spares another download of the models that the clients keep.
                 params = sim.objective.spec.flat(load_file(file, str(sim.start.device)), sim.start)
             else:
-                params = compute_consensus_model(sim, state)
-            closing.update(encode_global_model(sim, params, state.server.buffers, rounds_done))
+                params = compute_consensus_model(sim, source)
+            closing.update(encode_global_model(sim, params, source.server.buffers, rounds_done))
             write_requests = partial(_serialize_without_model, state, registry.run_spec)
 
     def write(requests: dict[int, Request]) -> dict[int, RecordDict]:

@@ -24,6 +24,7 @@ from fedlocal.report.selection.groups import Group, list_runs
 from fedlocal.report.settings import STRATEGY_TARGET
 from fedlocal.rounds.evaluations.columns import FILE_UNITS_SUFFIX, split_score_column
 from fedlocal.utils.files.run_layout import PERSONAL
+from fedlocal.utils.files.selection import read_selected_round
 
 type Row = dict[str, Any]
 
@@ -163,7 +164,7 @@ def list_final_values(groups: Sequence[Group]) -> list[str]:
 
 def read_selected_scores(summary: Mapping[str, Any], history: Sequence[Row]) -> Row:
     """Return the scores of a run's best round; {} if it selects none, or has diverged."""
-    selected = None if summary.get("divergence") else summary.get("best_round")
+    selected = read_selected_round(summary)
     row = history[selected - 1] if selected and selected <= len(history) else {}
     return {key: value for key, value in row.items() if _is_score(key) and value is not None}
 
@@ -176,7 +177,7 @@ def get_last_value(run: FinishedRun, metric: str) -> float:
     """
     if metric in run.summary.get(AVERAGED, ()):
         return nan if (mean := run.summary.get(metric)) is None else mean
-    end = run.summary.get("best_round") if _is_score(metric) and not run.diverged else None
+    end = read_selected_round(run.summary) if _is_score(metric) and not run.diverged else None
     rows = [run.summary, *run.history[:end]][::-1]
     return next((row[metric] for row in rows if row.get(metric) is not None), nan)
 

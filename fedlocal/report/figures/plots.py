@@ -62,6 +62,7 @@ from fedlocal.report.settings import (
 from fedlocal.rounds.evaluations.columns import FILE_UNITS_SUFFIX
 from fedlocal.utils.files.reading import read_text, wrap_parse_errors
 from fedlocal.utils.files.run_layout import CLIENT_SCORES
+from fedlocal.utils.files.selection import choose_model_suffix
 from fedlocal.utils.text import is_number
 
 # Curves of a classifier, with the names of their axes.
@@ -275,7 +276,8 @@ def build_client_plot(groups: Sequence[Group], names: DisplayNames = DEFAULT_NAM
 def _read_client_scores(group: Group) -> dict[str, list[float]]:
     """Return the defined values in each numeric column of the runs' clients.csv."""
     columns = dict[str, list[float]]()
-    if not all(map(is_read_at_end, group.runs)):
+    # The table belongs to the models without a suffix, which may not be those of the run.
+    if not all(is_read_at_end(run) and not choose_model_suffix(run.summary) for run in group.runs):
         return columns
     for file in filter(Path.exists, (run.folder / CLIENT_SCORES for run in group.runs)):
         text = io.StringIO(read_text(file))

@@ -83,7 +83,7 @@ class Snapshot:
 
     @cached_property
     def result(self) -> Result:
-        """The result as if the run ended after this round; computed on first access."""
+        """The result as if the run ended now, with any selected round; computed on first access."""
         return fetch_remote_client_params(self.trainer.build_result(self.compact_progress))
 
     @property
@@ -92,8 +92,8 @@ class Snapshot:
         return self.trainer.build_model(self._progress)
 
     def client_model(self, client: int) -> nn.Module:
-        """Return one client's model in eval mode. See `Result.client_model`."""
-        return self.result.client_model(client)
+        """Return one client's model after this round, in eval mode. See `Result.client_model`."""
+        return self.result.last.client_model(client)
 
 
 class Callback:

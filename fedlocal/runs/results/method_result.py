@@ -27,14 +27,19 @@ from fedlocal.rounds.goal import summarize_budget
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
-from fedlocal.runs.results.model_files import export_method_models, save_method_models
-from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.model_files import (
+    delete_models,
+    export_method_models,
+    save_method_models,
+)
+from fedlocal.runs.results.result import Result, get_model_source, list_saved_results, select_models
 from fedlocal.runs.results.result_files import save_ledger_and_client_scores
 from fedlocal.runs.results.run_result import (
     describe_optimization_settings,
     get_client_sites,
     rewind_to_best,
 )
+from fedlocal.utils.files.selection import LAST
 from fedlocal.utils.run_warnings import get_warning_log
 
 # Returns a client's model and state, which the next call may overwrite.
@@ -115,7 +120,9 @@ class MethodResult(Result):
         count = self.clients.count
         if not isinstance(client, int | np.integer) or not 0 <= client < count:
             raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
-        model = self.clients.read(int(client))[0] if self.clients.kind else self.model
+        model = (
+            get_model_source(self).clients.read(int(client))[0] if self.clients.kind else self.model
+        )
         return _deep_copy_state(model).eval()
 
     def personal_tensors(self) -> dict[str, Tensor]:
@@ -140,7 +147,7 @@ class MethodResult(Result):
         clients = self.clients
         if clients.kind and clients.load is not None:
             client_digests = [
-                digest_array_contents(_flatten_parameters(model, self.params))
+                digest_array_contents(_flatten_parameters(model, self.last.params))
                 for model in clients.list_models()
             ]
             digests = "".join([summary["params_sha256"], *client_digests]).encode()
@@ -149,19 +156,16 @@ class MethodResult(Result):
         return summary | {"num_parameters": len(self.params) or clients.size} | declared
 
     def save_files(self, folder: Path, adapter_only: bool = False) -> None:
-        for result, suffix in ((self, ""), (self.best, ".best")):
-            if isinstance(result, MethodResult):
-                save_method_models(
-                    result.model,
-                    result.clients.list_models(),
-                    folder,
-                    suffix=suffix,
-                    adapter_only=adapter_only,
-                )
+        delete_models(folder, LAST)
+        for result, suffix in list_saved_results(self):
+            client_models = get_model_source(result).clients.list_models()
+            save_method_models(result.model, client_models, folder, suffix, adapter_only)
         save_ledger_and_client_scores(self.ledger, self.client_scores, folder)
 
     def save_pretrained(self, folder: str | Path) -> Path:
-        return export_method_models(self.model, self.clients.list_models(), Path(folder))
+        return export_method_models(
+            self.model, get_model_source(self).clients.list_models(), Path(folder)
+        )
 
 
 def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: Progress) -> Result:
@@ -174,7 +178,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
     params = sim.like if model is None else _flatten_parameters(model.eval(), sim.like)
     seconds = {"training": state.training_seconds, "evaluation": state.evaluation_seconds}
     unused: Any = None
-    return MethodResult(
+    last = MethodResult(
         history=progress.history,
         model=unused if model is None else model,
         params=params,
@@ -200,6 +204,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
         budget=summarize_budget(sim.goal),
         stored_warnings=get_warning_log().messages,
     )
+    return select_models(last)
 
 
 def _build_final_client_loader(

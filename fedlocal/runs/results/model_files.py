@@ -55,8 +55,8 @@ def save_models(
 ) -> None:
     """Write the global model or its adapters, and the clients' personalized tensors.
 
-    `suffix` is added to the file names: "" for the last round, ".best" for the best. The global
-    model gets a private run's `guarantee` as metadata; `adapter_only` asks for only its adapters.
+    `suffix` is added to the file names; see `utils/files/selection.py`. The global model gets a
+    private run's `guarantee` as metadata; `adapter_only` asks for only its adapters.
     """
     if should_save_adapter_only(models.model, _list_trained_names(models), adapter_only):
         export_pretrained(
@@ -85,6 +85,14 @@ def save_models(
             folder / insert_before_extension(PERSONAL, suffix),
             guarantee and UNPROTECTED,
         )
+
+
+def delete_models(folder: Path, suffix: str) -> None:
+    """Delete all models of a run folder whose names have this suffix."""
+    for name in (MODEL, PERSONAL):
+        delete_file(folder / insert_before_extension(name, suffix))
+    for name in (ADAPTER, CLIENT_MODELS):
+        delete_folder(folder / insert_before_extension(name, suffix))
 
 
 def export_pretrained(
@@ -143,7 +151,7 @@ def save_method_models(
 ) -> None:
     """Write the global model, if there is one, and each client's personalized model.
 
-    `suffix` is added to the file and folder names: "" for the last round, ".best" for the best.
+    `suffix` is added to the file and folder names; see `utils/files/selection.py`.
     `adapter_only` asks for only the peft adapters of each model.
     """
     model_file = folder / insert_before_extension(MODEL, suffix)
@@ -161,7 +169,7 @@ def save_method_models(
 
 
 def get_client_model_path(folder: Path, client: int, suffix: str = "") -> Path:
-    """Return the path of a client's model in a run folder; `suffix` is "" or ".best"."""
+    """Return the path of a client's model in a run folder, with the `suffix` of its round."""
     return folder / insert_before_extension(CLIENT_MODELS, suffix) / f"{client}.safetensors"
 
 
@@ -214,6 +222,7 @@ class SiteModelInfo:
         is_finished: False if the run was stopped.
         is_personalized: Whether it is the client's personalized model, and not the global model.
         config: The settings that `fedlocal.predict` needs.
+        last_round: The run's last round if the model is that of a selected round, or else None.
     """
 
     run: str
@@ -223,6 +232,7 @@ class SiteModelInfo:
     is_finished: bool
     is_personalized: bool
     config: dict[str, Any]
+    last_round: int | None = None
 
 
 def write_site_model(

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
 import torch
@@ -20,7 +20,12 @@ from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.record.record import RunRecord, save_record
-from fedlocal.runs.results.model_files import export_pretrained, save_models, warn_of_stale_scores
+from fedlocal.runs.results.model_files import (
+    delete_models,
+    export_pretrained,
+    save_models,
+    warn_of_stale_scores,
+)
 from fedlocal.runs.results.result_files import (
     find_latest_metric_value,
     prepare_result_folder,
@@ -40,6 +45,7 @@ from fedlocal.runs.results.trained_models import (
 from fedlocal.runs.warnings_file import write_warnings
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.files.selection import BEST, LAST, MODEL_ROUND, select_round
 from fedlocal.utils.machine.device import get_gpu_name
 from fedlocal.utils.run_warnings import WarningLog, collect_warnings, get_logger
 from fedlocal.vectors.rows import LazyAttribute, materialize_rows, materialize_shared_rows
@@ -56,11 +62,17 @@ REPR_METRICS = (
     "uplink_bytes", "downlink_bytes", "sim_seconds",
 )  # fmt: skip
 _SCORE_PREFIXES = ("test_", "validation_", "client_", "global_client_")
+# The fields that a result takes from its selected round.
+_MODEL_FIELDS = ("model", "params", "client_params", "merged", "client_scores")
 
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Result:
     """The trained models, metrics and final states of a run.
+
+    If the run selects a round, by `checkpoint.best` or by patience, all models, parameters and
+    clients' scores are those of that round, and `last` has those of the last round. The history,
+    the ledger and the states always reach to the last round.
 
     In the shapes, K is the number of clients and P the number of shared parameters.
 
@@ -86,9 +98,9 @@ class Result:
         is_finished: Whether the run completed; False after an interruption.
         divergence: The reason why the guard ended the run; "" if it did not.
         best: The result after the best round, if the run keeps it (`checkpoint.best`).
-        client_scores: Each evaluated client's metrics on its own test set after the last round:
-            `client`, `train_examples`, `test_examples`, `loss`, `accuracy` and the run's custom
-            metrics. Empty if clients are not evaluated.
+        client_scores: Each evaluated client's metrics on its own test set: `client`,
+            `train_examples`, `test_examples`, `loss`, `accuracy` and the run's custom metrics.
+            Empty if clients are not evaluated.
         seconds: Wall-clock seconds of all rounds, split into `training`, `evaluation` and `other`.
             Their sum is the last `wall_seconds`.
         privacy: Report of the differential privacy guarantee and its assumptions; {} for a run
@@ -138,11 +150,17 @@ class Result:
     workload: dict[str, Any] | None = None
     scoring_record: dict[str, Any] | None = None
     record: dict[str, Any] | None = None
+    _last: Result | None = None
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the simulation when pickling: its functions and examples may not transfer."""
         expanded = {"client_params": self.client_params, "server_state": self.server_state}
         return self.__dict__ | expanded | {"model": self.model, "sim": None}
+
+    @property
+    def last(self) -> Result:
+        """The result with the models of the last round; this one unless it has another round's."""
+        return self._last or self
 
     @property
     def _models(self) -> TrainedModels:
@@ -154,11 +172,11 @@ class Result:
             client_params=vars(self)["client_params"],
             averaged_buffers=get_averaged_buffers(self),
             merged=self.merged,
-            clients=self.clients,
+            clients=get_model_source(self).clients,
             companion=self.companion,
             separate=self.separate,
             sim=self.sim,
-            history=self.history,
+            history=get_model_source(self).history,
         )
 
     def _get_checked_models(self) -> TrainedModels:
@@ -265,13 +283,14 @@ class Result:
         if self.best is not None:
             row = self.best.history[-1]
             summary["best_round"] = row["round"]
+            summary[MODEL_ROUND] = get_model_source(self).history[-1]["round"]
             for key in row:
                 if key.startswith(("test_", "validation_")) or key == CLIENT_ACCURACY:
                     summary[f"best_{key}"] = row[key]
         summary |= {f"{part}_seconds": seconds for part, seconds in self.seconds.items()}
         summary["seed"] = self.seed
         summary["num_parameters"] = len(self.params)
-        summary["params_sha256"] = params_sha256(self.params)
+        summary["params_sha256"] = params_sha256(self.last.params)
         summary["device"] = str(self.params.device)
         if gpu_name := get_gpu_name(self.params.device):
             summary["device_name"] = gpu_name
@@ -289,17 +308,17 @@ class Result:
 
     def save_files(self, folder: Path, adapter_only: bool = False) -> None:
         """Write models, `ledger.npz`, and `clients.csv` of evaluated clients; see `save`."""
-        for result, suffix in ((self, ""), (self.best, ".best")):
-            if result is not None:
-                save_models(
-                    result._get_checked_models(),
-                    folder,
-                    suffix=suffix,
-                    guarantee=get_dp_guarantee(self.privacy),
-                    adapter_only=adapter_only,
-                )
+        delete_models(folder, LAST)
+        for result, suffix in list_saved_results(self):
+            save_models(
+                result._get_checked_models(),
+                folder,
+                suffix=suffix,
+                guarantee=get_dp_guarantee(self.privacy),
+                adapter_only=adapter_only,
+            )
         save_ledger_and_client_scores(self.ledger, self.client_scores, folder)
-        warn_of_stale_scores(self.history)
+        warn_of_stale_scores(get_model_source(self).history)
         if self.companion is not None and self._models.has_personal_parts:
             log.warning(
                 "the personalized models are saved, which give client_*; train_* and test_* are"
@@ -401,6 +420,38 @@ class Result:
         )
 
 
+def select_models(last: Result) -> Result:
+    """Return a run's result, given that with the models of its last round and with its `best`."""
+    best = last.best
+    selected_round = best and select_round(len(best.history), last.divergence)
+    if selected_round in (None, len(last.history)):
+        return last
+    # `copy` and `replace` would compute the fields that are lazy.
+    selected = object.__new__(type(last))
+    vars(selected).update(vars(last), _last=last)
+    vars(selected).update({name: vars(best)[name] for name in _MODEL_FIELDS})
+    # So that saving `last` saves its own models alone.
+    vars(last)["best"] = None
+    return selected
+
+
+def get_model_source[R: Result](result: R) -> R:
+    """Return the result after the round whose models `result` has, with that round's states."""
+    return result if result.last is result else cast(R, result.best)
+
+
+def list_saved_results[R: Result](result: R) -> list[tuple[R, str]]:
+    """Return each result whose models a run folder holds, with the suffix of its files."""
+    saved = ((result, ""), (result.best, BEST), (result._last, LAST))
+    return [(cast(R, each), suffix) for each, suffix in saved if each is not None]
+
+
+def set_result_fields(result: Result, **values: Any) -> None:
+    """Set fields that describe the whole run, also in `result.best` and `result.last`."""
+    for each in (result, result.best or result, result.last):
+        vars(each).update(values)
+
+
 def _get_model_without_copy(result: Result) -> nn.Module:
     """Return the result's model without copying its frozen parameters."""
     model = vars(result)["model"]
@@ -410,9 +461,9 @@ def _get_model_without_copy(result: Result) -> nn.Module:
 def get_averaged_buffers(result: Result) -> Tree:
     """Return the server's average of model buffers, such as BatchNorm statistics, [B], or ().
 
-    This equals `result.server_state.buffers`, but avoids materializing the whole server state.
+    They belong to `result.model`, and are read without materializing the whole server state.
     """
-    return vars(result)["server_state"].buffers
+    return vars(get_model_source(result))["server_state"].buffers
 
 
 # Inside the class body, the dataclass would treat these descriptors as defaults of the fields.

@@ -35,6 +35,7 @@ from fedlocal.utils.files.run_layout import (
     SUMMARY,
     insert_before_extension,
 )
+from fedlocal.utils.files.selection import BEST
 from fedlocal.utils.files.writing import delete_file, delete_folder, write_atomically
 from fedlocal.utils.text import escape_csv_cell
 
@@ -42,9 +43,9 @@ from fedlocal.utils.text import escape_csv_cell
 OPTIONAL_FILES = (
     RECORD,
     CLIENT_SCORES,
-    insert_before_extension(MODEL, ".best"),
+    insert_before_extension(MODEL, BEST),
     PERSONAL,
-    insert_before_extension(PERSONAL, ".best"),
+    insert_before_extension(PERSONAL, BEST),
 )
 
 
@@ -66,12 +67,12 @@ def prepare_result_folder(folder: Path, model: nn.Module) -> None:
     had_adapter_only = (folder / SUMMARY).exists() and not had_model
     for name in OPTIONAL_FILES:
         delete_file(folder / name)
-    for suffix in ("", ".best"):
+    for suffix in ("", BEST):
         delete_folder(folder / insert_before_extension(CLIENT_MODELS, suffix))
         if had_adapter_only:
             delete_folder(folder / f"{ADAPTER}{suffix}")
     if has_reloadable_base_model(model):
-        delete_folder(folder / f"{ADAPTER}.best")
+        delete_folder(folder / f"{ADAPTER}{BEST}")
 
 
 def refuse_cli_run_folder(folder: Path) -> None:
@@ -96,6 +97,9 @@ def save_ledger_and_client_scores(
     write_atomically(folder / LEDGER, partial(save_ledger, ledger))
     if client_scores:
         write_atomically(folder / CLIENT_SCORES, format_csv(client_scores))
+    else:
+        # The scores of an earlier end belong to another model.
+        delete_file(folder / CLIENT_SCORES)
 
 
 def save_metrics_and_summary(

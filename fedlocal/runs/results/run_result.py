@@ -33,7 +33,7 @@ from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.pretrained import compute_merged_lora_deltas
-from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.result import Result, select_models, set_result_fields
 from fedlocal.runs.results.scoring_record import ScoringRecord
 from fedlocal.runs.results.tensor_files import EPSILON_OF_RUN
 from fedlocal.runs.results.timing import summarize_workload
@@ -70,7 +70,7 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
     if can_client_models_differ(sim, state):
         separate = "instead" if sim.strategy.mixing.suits_clients else "beside"
     batch_size = find_smallest_batch_size(sim.batch_size)
-    return Result(
+    last = Result(
         history=history,
         model=DeferredModelCopy(build_global_or_mean_model(sim, state)),  # type: ignore[arg-type]
         params=params,
@@ -98,12 +98,14 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
         exchanged=summarize_exchanged_bytes(state),
         workload=summarize_workload(sim) if has_exchanged_bytes(state) and has_finished else None,
     )
+    return select_models(last)
 
 
 def _build_best_result(sim: Simulation, progress: Progress) -> Result:
     """Return the result as of the run's best round."""
-    # Clients are not evaluated again, because the nodes of a deployment keep no earlier state.
-    result = build_run_result(sim, rewind_to_best(progress), evaluate=False)
+    # Nodes cannot score an earlier round, because they keep no earlier state.
+    is_local = not isinstance(sim.population, SitePopulation)
+    result = build_run_result(sim, rewind_to_best(progress), evaluate=is_local)
     if sim.account is not None:
         result.privacy[EPSILON_OF_RUN] = sim.account.epsilon(progress.state.round_index)
     return result
@@ -176,9 +178,8 @@ def build_global_or_mean_model(sim: Simulation, state: RunState) -> nn.Module:
 
 
 def attach_scoring_record(result: Result, record: ScoringRecord) -> None:
-    """Store on `result` and `result.best` how metrics interpret outputs, for their summaries."""
-    for final_or_best in (result, result.best or result):
-        object.__setattr__(final_or_best, "scoring_record", record.to_dict())
+    """Store on a result how metrics interpret outputs, for its summary."""
+    set_result_fields(result, scoring_record=record.to_dict())
 
 
 class _RemoteClientParams(LazyRows):

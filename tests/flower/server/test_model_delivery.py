@@ -55,6 +55,37 @@ def test_every_site_has_the_global_model(lab, strategy):
         assert fedlocal.predict(lab.model_at(name), lab.table("west")).equals(expected)
 
 
+# The loss falls, so this selects the first round.
+FIRST = "checkpoint.best=local_loss checkpoint.mode=max evaluate.clients=false"
+
+
+@pytest.mark.parametrize(
+    "strategy", ["strategy=scaffold", "strategy=own strategy._target_=fedlocal.Method"]
+)
+def test_every_site_has_the_model_of_the_selected_round(lab, strategy):
+    lab.use_only("north", "south")
+    lab.run(f"{strategy} rounds=4 {FIRST}")
+    selected, rows = lab.summary()["best_round"], lab.table("west")
+    assert selected < 4
+    for folder in map(lab.model_at, lab.names):
+        assert weights_at(folder) == lab.weights()
+        about = json.loads((folder / "site.json").read_text())
+        assert (about["round"], about["last_round"]) == (selected, 4)
+    for best in (None, True):
+        answers = fedlocal.predict(folder, rows, best=best)
+        assert answers.equals(fedlocal.predict(lab.folder, rows, best=True))
+    assert not answers.equals(fedlocal.predict(lab.folder, rows, best=False))
+    with pytest.raises(ValueError, match=f"after round {selected}; leave out best=False"):
+        fedlocal.predict(folder, rows, best=False)
+
+
+def test_sites_with_personal_layers_select_no_round(lab, caplog):
+    lab.use_only("north", "south")
+    lab.run(f"strategy=fedper rounds=2 {FIRST}")
+    assert "the best round is not kept" in caplog.text and "best_round" not in lab.summary()
+    assert json.loads((lab.model_at("north") / "site.json").read_text())["round"] == 2
+
+
 @pytest.mark.parametrize(
     "strategy",
     [

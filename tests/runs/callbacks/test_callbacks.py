@@ -115,7 +115,7 @@ def test_the_best_round_is_kept():
     assert best < 11
     assert len(result.best.history) == best + 1 and result.best.best is None
     assert torch.equal(result.best.params, simulate(local_sgd(0.05, 3), best + 1).params)
-    assert not torch.equal(result.best.params, result.params)
+    assert not torch.equal(result.best.params, result.last.params)
 
 
 @pytest.mark.extended

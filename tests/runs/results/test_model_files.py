@@ -72,7 +72,7 @@ def client_errors(folder):
 def assert_reproduced(folder):
     found = json.loads((folder / "summary.json").read_text())
     clients = range(K) if found.get("own_models") == "parts" else [None]
-    for kind, key in (("", "test_loss"), (".best", "best_test_loss")):
+    for kind, key in (("", "best_test_loss"), (".last", "test_loss"), (".best", "best_test_loss")):
         losses = [loss(folder, client, kind=kind) for client in clients]
         assert np.mean(losses) == pytest.approx(found[key], abs=1e-6)
     assert found["best_round"] < found["round"] and max(client_errors(folder)) < 1e-6
