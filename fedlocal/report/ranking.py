@@ -25,7 +25,7 @@ from fedlocal.report.notes.protocols import note_implied_keys
 from fedlocal.report.report import Report
 from fedlocal.report.runs import FinishedRun, is_unfinished, list_logged_values
 from fedlocal.report.selection.columns import ComparisonKeys, is_condition_key
-from fedlocal.report.selection.groups import Group, list_settings
+from fedlocal.report.selection.groups import Caveat, Group, list_settings
 from fedlocal.report.settings import UNFINISHED
 from fedlocal.report.tabular.columns import (
     build_result_column,
@@ -184,7 +184,9 @@ def _build_cost_columns(entries: list[Entry], target: Target, names: DisplayName
     columns = [Column.from_texts("of which copies", map(format_number, downloads))] * any(downloads)
     for cost in ("rounds", "bytes"):
         samples = [summarize_cost(entry.group, target, cost) for entry in entries]
-        samples = [one._replace(text="", caveats=frozenset()) for one in samples]
+        # The column of seconds has the other marks.
+        kept = {Caveat.UNCOUNTED_COPIES}
+        samples = [one._replace(text="", caveats=one.caveats & kept) for one in samples]
         unit = choose_unit(cost, samples, names, is_target_cost=True)
         columns.append(build_result_column(unit, samples))
     return columns

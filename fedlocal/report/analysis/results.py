@@ -11,6 +11,7 @@ import numpy as np
 from fedlocal.report.analysis.clocks import compute_download_seconds
 from fedlocal.report.analysis.metrics import (
     AXES,
+    BYTE_COSTS,
     NON_METRIC_COLUMNS,
     Row,
     are_tested_on_held_out_clients,
@@ -125,6 +126,8 @@ class Results:
                 # These costs say nothing on how good the chosen value is.
                 of_choice = {Caveat.GRID_EDGE, Caveat.TUNING_DIVERGED}
                 sample = sample._replace(caveats=sample.caveats - of_choice)
+            if name in BYTE_COSTS:
+                sample = _mark_uncounted_copies(group, sample)
             budget = read_cost_budget(group.runs[0])
             # The column of a budget shows only how far the last round has passed it.
             is_budget = budget and budget.column == name
@@ -142,7 +145,15 @@ def summarize_cost(group: Group, target: Target, cost: str) -> MetricSample:
     costs = [nan if one is None else one for one in target.list_costs(group.runs, cost)]
     hits = target.count_hits(group)
     text = "" if hits in (None, group.size) else f"{hits} of {group.size}"
-    return summarize_values(group, costs)._replace(text=text)
+    sample = summarize_values(group, costs)._replace(text=text)
+    return _mark_uncounted_copies(group, sample) if cost == "bytes" else sample
+
+
+def _mark_uncounted_copies(group: Group, sample: MetricSample) -> MetricSample:
+    """Mark a sample of bytes if the clients also hold copies of examples, which no round sends."""
+    if any(run.summary.get("redundant_examples") for run in group.runs):
+        return sample._replace(caveats=sample.caveats | {Caveat.UNCOUNTED_COPIES})
+    return sample
 
 
 def summarize_values(group: Group, values: Sequence[float]) -> MetricSample:

@@ -34,6 +34,18 @@ def test_the_download_can_change_the_winner(tmp_path):
     assert [*rank(tmp_path, "--bandwidth", "10Mbit,1Mbit")[0].copies_seconds] == [0, 10.05]
 
 
+def test_tables_mark_the_bytes_of_a_run_with_copies(tmp_path):
+    method_folder(tmp_path, "fedavg", accuracies=(0.5, 0.8))
+    copies = method_folder(tmp_path, "ri_sgd", accuracies=(0.8, 0.9))
+    amended(copies, redundant_examples=40, client_weights=[25] * 4)
+    rank(tmp_path, "--table", "paper.md")
+    for name in ("target.md", "paper.md"):
+        headings, *rows = cells(tmp_path / "out" / name)
+        marked = [(row[0], headings[at]) for row in rows for at, x in enumerate(row) if "⊕" in x]
+        assert marked == [("RI-SGD", heading) for heading in headings if "kB" in heading] != []
+        assert "⊕: the bytes leave out the redundant" in (tmp_path / "out" / name).read_text()
+
+
 def test_a_run_records_the_stored_size_of_its_copies(cli):
     assert cli("model=logistic", "K=4", "rounds=1", "redundancy=0.25", "hydra.run.dir=r").code == 0
     summary = json.loads(Path("r/summary.json").read_text())
