@@ -20,6 +20,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_checks import list_snapshot_keeping_callbacks
 from fedlocal.runs.results.run_result import describe_devices
 from fedlocal.runtime.distributed import can_shard_clients
+from fedlocal.settings.option_names import LINKS, spell_out_custom_options
 from fedlocal.slots import Period
 from fedlocal.slots.capabilities import DrawsEpochs
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
@@ -42,7 +43,8 @@ _TABLE_WARNINGS = ("float32 cannot tell", "inputs without a repeated value")
 
 def print_run_banner(job: Job, run_metadata: Mapping[str, Any]) -> None:
     """Print a single run's data, model, strategy, device and related notes."""
-    config, choices = run_metadata["config"], run_metadata["choices"]
+    config = run_metadata["config"]
+    choices = spell_out_custom_options(run_metadata["choices"], config)
     model = choices["model"]
     if model in ("timm", "torchvision"):
         model += f" {config['model'].get('name')}"
@@ -160,6 +162,7 @@ def _format_headline(job: Job, choices: Mapping[str, str]) -> str:
     split = choices["partition"]
     strategy = choices["strategy"]
     strategy += f" with {inner}" if (inner := choices.get("inner")) else ""
+    strategy += "".join(f", {x} {choices[x]}" for x in LINKS if choices[x] != "identity")
     loss = f", loss {choices['loss']}" if choices.get("loss", "auto") != "auto" else ""
     held_out = [] if sim.client_test is None else sim.client_test.rows
     tests = f", {sum(map(len, held_out)):,} to test the clients" if held_out else ""
@@ -180,8 +183,7 @@ def _format_headline(job: Job, choices: Mapping[str, str]) -> str:
     if isinstance(attack, NoAttack):
         note += f"; all clients are honest, and metrics over clients leave out {attack.names}"
     elif attack is not None:
-        option = choices.get("attack", "own")
-        note += f"; {type(attack).__name__ if option == 'own' else option} by {attack.names}"
+        note += f"; {choices.get('attack', type(attack).__name__)} by {attack.names}"
     examples = format_count(int(sim.clients.held_mask.sum()), "example", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"

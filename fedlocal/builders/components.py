@@ -15,6 +15,7 @@ from fedlocal.builders.client_optimizer import (
     is_sgd_or_adam_configured,
     unwrap_optimizer,
 )
+from fedlocal.builders.links import build_compressors
 from fedlocal.builders.model import import_custom_forward
 from fedlocal.builders.run_length import (
     build_lr_schedule,
@@ -41,7 +42,7 @@ from fedlocal.settings.targets import (
 from fedlocal.settings.type_checks import SGD_KEYS, SHARED_METHOD_KEYS, is_method_class
 from fedlocal.settings.user_defaults import find_written_default
 from fedlocal.slots import Companion, Component, Period, Rate
-from fedlocal.slots.compress import Identity, has_error_feedback
+from fedlocal.slots.compress import Identity
 from fedlocal.slots.correction import Chain, WeightDecay, decay_of
 from fedlocal.slots.inner import SGD, Adam, ConstantRate, Momentum, sgd
 from fedlocal.slots.inner.base import Buffered
@@ -94,7 +95,7 @@ def build_configured_strategy(cfg: DictConfig) -> Strategy:
             "the learning rate warm-up of %s=%s is longer than the run, which has %s local steps;"
             " lower %s", key, rate.steps, total_steps, key,
         )  # fmt: skip
-    parts = _build_compressors(cfg, strategy)
+    parts = build_compressors(cfg, strategy)
     strategy = apply_client_optimizer(cfg, strategy, make_strategy)
     if (chosen := instantiate_optional(cfg, "correction")) is not None:
         original = strategy.correction
@@ -106,16 +107,7 @@ def build_configured_strategy(cfg: DictConfig) -> Strategy:
             own = Chain(original).parts
             decay = [part for part in own[:1] if isinstance(part, WeightDecay)]
             parts["correction"] = Chain(*decay, chosen, *own[len(decay) :])
-    strategy = replace(strategy, **parts)
-    for slot in ("uplink", "downlink"):
-        link = getattr(strategy, slot)
-        is_turned_off = cfg[slot].get("error_feedback") is False
-        if is_turned_off and has_error_feedback(link) and not link.lossless:
-            log.warning(
-                "%s.error_feedback=false does nothing: error feedback is part of %s;"
-                " strategy=local_sgd uses %s= as configured", slot, cfg.strategy._target_, slot,
-            )  # fmt: skip
-    return strategy
+    return replace(strategy, **parts)
 
 
 def _check_strategy(cfg: DictConfig, strategy: Any, period: Component | None) -> None:
@@ -186,24 +178,6 @@ def _build_schedules(cfg: DictConfig) -> dict[str, Component]:
             )
         schedules["outer_lr"] = instantiate_group("outer_rate", cfg.outer_rate, _convert_="all")
     return schedules
-
-
-def _build_compressors(cfg: DictConfig, strategy: Strategy) -> dict[str, Any]:
-    """Return the chosen compressors by slot; raise ValueError for one that would do nothing."""
-    compressors = {}
-    # A strategy that makes its link from the chosen one, as gossip does, keeps what it made.
-    for slot in (one for one in ("uplink", "downlink") if one not in cfg.strategy):
-        if getattr(strategy, slot) == Identity():
-            compressors[slot] = instantiate_group(slot, cfg[slot])
-        elif (
-            f"${{{slot}" not in str(cfg.strategy)
-            and instantiate_group(slot, cfg[slot]) != Identity()
-        ):
-            raise ValueError(
-                f"{cfg.strategy._target_} has its own {slot}, so {slot}= would do nothing;"
-                f" leave {slot}=identity, or give the compressor to the strategy"
-            )
-    return compressors
 
 
 def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:

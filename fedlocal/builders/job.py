@@ -1,6 +1,6 @@
 """A run that was built from a configuration, and the interface of engines that execute it."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol, Self, runtime_checkable
@@ -98,6 +98,7 @@ class Job:
         schema: This machine's classes, columns and input scaling in a deployment; else None.
         test_groups: The group of each example of the test set; None without groups.
         has_client_hold_out: Whether any test sets of clients come from their training examples.
+        own_links: The names of the compressors that the strategy has in place of the chosen ones.
         public_sets: With a secret privacy key, the evaluation sets whose scores reveal nothing
             about the clients; else None.
     """
@@ -128,6 +129,7 @@ class Job:
     schema: Schema | None = None
     test_groups: NDArray[np.int64] | None = None
     has_client_hold_out: bool = True
+    own_links: Mapping[str, str] = field(default_factory=dict)
     public_sets: Sequence[str] | None = None
 
     @property

@@ -38,6 +38,7 @@ from fedlocal.builders.evaluation_interval import fill_evaluation_interval
 from fedlocal.builders.image_format import infer_image_format
 from fedlocal.builders.initial_weights import check_scored_examples
 from fedlocal.builders.job import Engine, Job
+from fedlocal.builders.links import name_own_links
 from fedlocal.builders.model import (
     build_configured_model,
     has_client_id_parameter,
@@ -300,6 +301,7 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
         test_groups=dataset.test_groups,
         public_sets=privacy_leaks.list_public_sets(sim, algorithm.privacy, problem.set_aside),
         has_client_hold_out=client_test is None,
+        own_links=name_own_links(cfg, strategy) if isinstance(strategy, Strategy) else {},
         images=infer_image_format(
             dataset, model, None if import_custom_forward(cfg) else cfg.dataset
         ),

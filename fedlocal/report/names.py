@@ -20,6 +20,7 @@ from fedlocal.report.settings import (
     shorten_keys,
 )
 from fedlocal.rounds.evaluations.columns import FILE_UNITS_SUFFIX
+from fedlocal.settings.option_names import CUSTOM_OPTION
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.imports import INSTALL_ROOT
 
@@ -42,7 +43,6 @@ FRACTION_METRICS = re.compile(
 )
 # Last parts of keys that mislead by themselves.
 AMBIGUOUS_KEYS = ("seed", "clients")
-CUSTOM_OPTION = "own"
 # The option of `strategy` that equals each variant.
 VARIANTS = {
     ("fedopt", "adam"): "fedadam",

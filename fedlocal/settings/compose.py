@@ -14,6 +14,7 @@ from fedlocal.settings.errors import COMPOSITION_ERRORS, ConfigError, format_err
 from fedlocal.settings.hydra_state import initialize_hydra_temporarily, qualify_resolvers
 from fedlocal.settings.known_keys import MATCHED_JOBS, PUBLISHED_RECORD_KEY
 from fedlocal.settings.named_clients import DATA_DERIVED_KEY, has_natural_partition
+from fedlocal.settings.option_names import name_built_options
 from fedlocal.settings.overrides import (
     PLACE_KEYS,
     STORED_RUN_KEY,
@@ -151,8 +152,12 @@ def interpolate_overrides(overrides: Sequence[str], cfg: DictConfig) -> list[str
     return lines
 
 
-def build_run_metadata(composed: ComposedConfig) -> dict[str, Any]:
+def build_run_metadata(
+    composed: ComposedConfig, own_links: Mapping[str, str] | None = None
+) -> dict[str, Any]:
     """Return the metadata about a run's configuration that is saved in its output folder.
+
+    `own_links` names the compressors that the built strategy has in place of the chosen ones.
 
     Returns:
         A dict with the run's `name`, `overrides`, config group `choices` and resolved `config`. The
@@ -168,7 +173,7 @@ def build_run_metadata(composed: ComposedConfig) -> dict[str, Any]:
     used = to_effective_overrides(drop_per_strategy_overrides(overrides), effective)
     # These only say how the run is recorded.
     named = [x for x in used if not is_under_any_key(override_key(x), ("tracking", MATCHED_JOBS))]
-    choices = composed.choices
+    choices = name_built_options(composed.choices, config) | dict(own_links or {})
     if choices.get("partition") in ("dirichlet", "iid") and has_natural_partition(composed.cfg):
         # The data have replaced the default.
         choices = choices | {"partition": "natural"}

@@ -21,10 +21,11 @@ from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBase
 from fedlocal.settings.aliases import respell_files_and_overrides
 from fedlocal.settings.errors import explain_missing_multirun
 from fedlocal.settings.hydra_state import imitate_job
-from fedlocal.settings.known_keys import INTERVAL_KEY, shorten_interval
+from fedlocal.settings.known_keys import INTERVAL_KEY, is_builtin_target, shorten_interval
 from fedlocal.settings.merging import UNUSED_CHOICE, ConfigFile, locate_option_files, merge_files
 from fedlocal.settings.named_clients import CSV_TARGET, mark_data_derived_settings
 from fedlocal.settings.option_files import OptionFiles
+from fedlocal.settings.option_names import LINKS
 from fedlocal.settings.overrides import (
     INTERVAL_OF_KEY,
     STORED_CONF_KEY,
@@ -48,6 +49,7 @@ from fedlocal.settings.per_strategy import (
     select_strategy_overrides,
 )
 from fedlocal.settings.protocol import record_paper_comparison
+from fedlocal.settings.targets import locate_target
 from fedlocal.settings.unused_settings import check_group_values
 from fedlocal.settings.user_defaults import adopt_method_defaults
 from fedlocal.utils.run_warnings import collect_warnings, get_logger, log_warning_once
@@ -70,17 +72,19 @@ class Notes(NamedTuple):
         dropped: The experiment's keys that the chosen options lack, each with whether a sweep must
             look for a similar key.
         options: The text of each of the user's files, by its path in its config folder.
+        link_keys: Those of the groups `uplink` and `downlink` and their keys that the user states.
     """
 
     warnings: dict[str, str]
     dropped: dict[str, bool]
     options: dict[str, str]
+    link_keys: Sequence[str] = ()
 
 
 def read_notes(hydra_config: Any) -> Notes:
     """Return the notes in the section `hydra` of a run's configuration."""
-    warnings, options = json.loads(hydra_config.runtime.notes)
-    return Notes(warnings, dict(hydra_config.runtime.dropped_keys), options)
+    warnings, *others = json.loads(hydra_config.runtime.notes)
+    return Notes(warnings, dict(hydra_config.runtime.dropped_keys), *others)
 
 
 class _Draft(NamedTuple):
@@ -124,9 +128,10 @@ def compose_run(overrides: Sequence[str], missing: list[str] | None = None) -> D
     with suppress(ValueError):
         convert_clock_units(cfg)
     options = {file.path: file.own_text for file in draft.files if file.own_text is not None}
+    notes = [collected.messages, options, _list_stated_link_keys(draft)]
     with open_dict(cfg.hydra.runtime):
         # OmegaConf would resolve a reference that a text quotes.
-        cfg.hydra.runtime.notes = json.dumps([collected.messages, options]).replace("$", r"\u0024")
+        cfg.hydra.runtime.notes = json.dumps(notes).replace("$", r"\u0024")
         # Reports read this entry from the run's folder.
         cfg.hydra.runtime.dropped_keys = dropped
     return cfg
@@ -207,6 +212,7 @@ def _compose_settings(
     authored = (one for one in draft.files if one.is_experiment or one.own_text is not None)
     stated = {*map(override_key, draft.applied), *(key for one in authored for key in one.settings)}
     adopt_method_defaults(cfg, stated)
+    _pass_stated_links(cfg, _list_stated_link_keys(draft))
     _resolve_stop_at_steps(cfg, draft.files, [recipe, plain, typed])
     return draft, dict.fromkeys(dropped, True) | replaced
 
@@ -274,6 +280,34 @@ def _names_clients(draft: _Draft) -> bool:
     # The command line takes precedence over files.
     is_chosen = any("partition" in file.choices for file in draft.files if file.path != "config")
     return is_folder and ({"dataset", "dataset.path"} <= typed or not is_chosen)
+
+
+def _list_stated_link_keys(draft: _Draft) -> list[str]:
+    """Return the links and their keys that the command, an experiment or a user's file states."""
+    files = [file for file in draft.files if file.is_experiment or file.own_text is not None]
+    keys = [*map(override_key, draft.applied)]
+    keys += [key for file in files for key in (*file.choices, *file.settings)]
+    return [key for key in dict.fromkeys(keys) if key.partition(".")[0] in LINKS]
+
+
+def _pass_stated_links(cfg: DictConfig, stated_keys: Sequence[str]) -> None:
+    """Let a user's strategy function get each stated compressor for which it has an argument.
+
+    The reference is a setting, so a stated `identity` is another run than the function's default.
+    """
+    target = select_value(cfg, "strategy._target_")
+    slots = [slot for slot in LINKS if slot in stated_keys and not has_key(cfg, f"strategy.{slot}")]
+    if not slots or target is None or is_builtin_target(target):
+        return
+    # It imports torch, which help and completion do not need.
+    from fedlocal.settings.type_checks import is_method_class, list_accepted_keys
+
+    # Building the run reports a target that cannot be imported.
+    with suppress(ValueError):
+        if not is_method_class(locate_target("strategy", target)):
+            arguments = list_accepted_keys("strategy", cfg.strategy, [])
+            for slot in (slot for slot in slots if slot in arguments):
+                OmegaConf.update(cfg, f"strategy.{slot}", f"${{{slot}}}", force_add=True)
 
 
 def _resolve_stop_at_steps(

@@ -144,14 +144,14 @@ def describe_unstable_pairs(strategy: Strategy, size: int) -> list[str]:
         compressor: Compressor = getattr(strategy, link)
         if not compressor.lossless and applies(compressor, size):
             warnings[link] = (
-                f"this method may not converge with {link}={_name_compressor(compressor)}, even at"
+                f"this method may not converge with {link}={name_compressor(compressor)}, even at"
                 f" a smaller lr, because {cause}; {remedy}"
             )
     return [*warnings.values()]
 
 
-def _name_compressor(compressor: Compressor) -> str:
+def name_compressor(compressor: Compressor) -> str:
     """Return the nested class names, without the layers' shapes that a bound repr lists."""
     name = type(compressor).__name__
     wrapped = getattr(compressor, "compressor", None)
-    return f"{name}({_name_compressor(wrapped)})" if isinstance(wrapped, Compressor) else name
+    return f"{name}({name_compressor(wrapped)})" if isinstance(wrapped, Compressor) else name

@@ -113,7 +113,6 @@ def test_a_key_that_only_the_name_of_the_folder_reads(cli, here):
         ("+see=1", "nothing reads the key see"),
         ("+alpha=1", "nothing reads the key alpha (did you mean partition.alpha?)"),
         ("steps=9 stop_at_steps=false", "rounds=2 takes precedence over steps=9"),
-        ("uplink=topk strategy=ef_sign_sgd uplink.error_feedback=false", "does nothing"),
     ],
 )
 def test_what_has_no_effect_is_said_and_runs(given, said, caplog):
@@ -162,8 +161,8 @@ def test_a_link_that_the_strategy_would_leave_aside(monkeypatch):
     with pytest.raises(ValueError) as caught:
         components.build_configured_strategy(cfg)
     assert str(caught.value) == (
-        "strategies.minibatch_sgd has its own uplink, so uplink= would do nothing; leave"
-        " uplink=identity, or give the compressor to the strategy"
+        "strategies.minibatch_sgd has its own uplink, so uplink= would do nothing; leave uplink="
+        " out"
     )
 
 

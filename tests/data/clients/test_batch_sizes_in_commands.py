@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from fedlocal import read_runs
 from fedlocal.builders.run import build
 from fedlocal.flower.user_app.strategy_checks import check_supports_user_loop
-from fedlocal.report.notes.protocols import describe_training_setup
+from fedlocal.report.notes.training_setup import describe_training_setup
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError
 from tests.support.flower.lab import Lab

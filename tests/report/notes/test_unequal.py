@@ -14,7 +14,7 @@ from fedlocal import read_runs
 from fedlocal.builders.components import build_configured_strategy
 from fedlocal.report import write
 from fedlocal.report.command import main
-from fedlocal.report.notes.protocols import UNKNOWN, describe_training_setup
+from fedlocal.report.notes.training_setup import UNKNOWN, describe_training_setup
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import create_run
 from fedlocal.report.tabular.results import build_paper_tables
