@@ -46,7 +46,7 @@ from fedlocal.utils.files.run_layout import (
     SUMMARY,
     insert_before_extension,
 )
-from fedlocal.utils.files.selection import choose_model_suffix
+from fedlocal.utils.files.selection import BEST, LAST, choose_model_suffix
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import BufferSpec, ParamSpec
 
@@ -176,6 +176,23 @@ def check_scored_examples(cfg: DictConfig) -> None:
         )
 
 
+def check_model_is_complete(weights: Path) -> None:
+    """Refuse the global weights of a run whose trained models have parts on the clients."""
+    if has_checkpoint(weights):
+        is_incomplete = StoredWeights.read(weights.parent).has_personal_parts
+    else:
+        own_files = [insert_before_extension(MODEL, suffix) for suffix in ("", BEST, LAST)]
+        has_no_global_model = read_source_summary(weights).get("own_models") in ("parts", "instead")
+        is_incomplete = has_no_global_model and weights.name in own_files
+    if is_incomplete:
+        refuse_deviation(
+            "initial_weights",
+            f"{weights} lacks the personal layers or models that its clients have trained, and a"
+            " new run gives all clients the same weights; continue that run with resume=, or save"
+            " the model of one client and give its file",
+        )
+
+
 def read_source_summary(weights: Path) -> dict[str, Any]:
     """Return the summary of the run that wrote some weights; {} if they are in no run folder.
 
@@ -207,6 +224,14 @@ def read_run_config(folder: Path) -> dict[str, Any]:
         return {}
     with wrap_parse_errors(path, "the origin of a run"):
         return read_stored("origin", path)["config"]
+
+
+def _holds_personal_parts(plain: Any) -> bool:
+    """Return whether the plain values of a state include personal parameters or buffers."""
+    match plain:
+        case [str(kind), [params, _, buffers]] if kind.endswith(":PersonalState"):
+            return isinstance(params, Tensor) or isinstance(buffers, Tensor)
+    return isinstance(plain, list) and any(map(_holds_personal_parts, plain))
 
 
 @dataclass(frozen=True, eq=False)
@@ -247,6 +272,14 @@ class StoredWeights:
         _, fields = get_state(self.content)
         kind, states = dict(zip(RunState._fields, fields, strict=False)).get("extensions", ("", {}))
         return states if kind == "dict" else {}
+
+    @property
+    def has_personal_parts(self) -> bool:
+        """True if the run's clients keep parameters or buffers, which its weights lack."""
+        # The states of sites are not in the checkpoint, and `simulate` stores no configuration.
+        settings = self.config.get("model", {})
+        is_stated = bool(settings.get("personal")) or settings.get("buffers") == "personal"
+        return is_stated or _holds_personal_parts(get_state(self.content)[1])
 
     @property
     def needs_model(self) -> bool:

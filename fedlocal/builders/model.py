@@ -10,7 +10,7 @@ import torch
 from omegaconf import DictConfig, OmegaConf
 from torch import nn
 
-from fedlocal.builders.initial_weights import load_weights, locate_weights
+from fedlocal.builders.initial_weights import check_model_is_complete, load_weights, locate_weights
 from fedlocal.data.clients.clients import are_all_clients_remote
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.inputs import CollatedInputs
@@ -104,7 +104,9 @@ def build_configured_model(
     if cfg.model._target_ in _RESCALING_MODELS and cfg.model.get("pretrained"):
         _warn_of_pretrained_input_mismatch(cfg, dataset, model)
     if cfg.model.initial_weights is not None:
-        load_weights(model, locate_weights(cfg.model.initial_weights))
+        weights = locate_weights(cfg.model.initial_weights)
+        check_model_is_complete(weights)
+        load_weights(model, weights)
         if isinstance(model, CausalLM):
             model.has_stored_base = False
     elif str(cfg.model._target_).startswith("fedlocal.models."):

@@ -157,14 +157,13 @@ def check_data_fits_weights(cfg: DictConfig, dataset: Dataset, stated: Collectio
 def check_model_fits_weights(cfg: DictConfig, images: ImageFormat | None, is_stated: bool) -> None:
     """Refuse initial weights that were trained with other model settings or other `images`.
 
-    Other images only warn if their format `is_stated`, and so do personal layers that are left out.
+    Other images only warn if their format `is_stated`.
 
     Raises:
         ValueError: The weights do not fit, or a file of their run is damaged.
     """
     weights = locate_weights(cfg.model.initial_weights)
-    summary = read_source_summary(weights)
-    stored = summary.get("config", {})
+    stored = read_source_summary(weights).get("config", {})
     if images is not None and (path := weights.with_name(IMAGE_FORMAT)).exists():
         size_key = "model.image_size" if "image_size" in cfg.model else "dataset.size"
         _report_mismatch(
@@ -174,12 +173,6 @@ def check_model_fits_weights(cfg: DictConfig, images: ImageFormat | None, is_sta
         keys = list_image_keys(stored, images.pretrained)
         _report_mismatch(weights, _compare_settings(stored, cfg, keys), is_stated)
     _report_mismatch(weights, _compare_settings(stored, cfg, _MODEL_KEYS), is_stated=False)
-    if summary.get("own_models") == "parts" and weights.name.startswith("model."):
-        log.warning(
-            f"{weights} holds only the shared layers of its run; the personal layers start from"
-            f" their untrained values, because {weights.name.replace('model', 'personal', 1)} is"
-            " not loaded"
-        )
 
 
 def _report_mismatch(weights: Path, difference: str, is_stated: bool) -> None:

@@ -8,7 +8,8 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import fedlocal
-from fedlocal.builders.initial_weights import load_weights
+from fedlocal.builders.initial_weights import StoredWeights, load_weights
+from strategies import fedavg
 from tests.support.released import find_stored
 from tests.support.run_folders import digests
 
@@ -67,9 +68,20 @@ def test_a_run_starts_from_the_folder_of_an_unfinished_run(cli, here, weights, g
 def test_parameters_that_a_checkpoint_lacks_are_named(cli, here):
     assert cli(*SHORT, "strategy=fedper", "checkpoint.keep=true", "hydra.run.dir=cut").code == 0
     stop(here / "cut")
-    outcome = cli(*STILL, "model.initial_weights=cut")
+    assert "lacks the personal layers" in cli(*STILL, "model.initial_weights=cut").refused
+    outcome = cli(*STILL, "model.initial_weights=cut", "accept=[initial_weights]")
     assert outcome.code == 0
     assert "has no frozen or personal parameters" in outcome.out + outcome.err
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"buffers": "frozen"}, {"buffers": "personal"}, {"personal": ["2.bias"]}]
+)
+def test_the_checkpoint_of_a_call_shows_its_personal_parts(tmp_path, options):
+    model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Linear(3, 2))
+    clients = [(torch.arange(12.0).reshape(4, 3).sin(), torch.arange(4) % 2)] * 2
+    fedlocal.simulate(model, clients, fedavg(0.1, 1), 1, resume=tmp_path, **options)
+    assert StoredWeights.read(tmp_path).has_personal_parts == ("personal" in str(options))
 
 
 @pytest.mark.parametrize("name", ["3f2cf00/folders/interrupted", "8fb1f4b/folders/interrupted"])

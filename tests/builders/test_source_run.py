@@ -4,6 +4,7 @@ import json
 
 import numpy as np
 import pytest
+from safetensors.torch import load_file, save_file
 
 from fedlocal.utils.files.run_layout import IMAGE_FORMAT
 from tests.support.networks import stored  # noqa: F401 - a fixture
@@ -74,10 +75,16 @@ def test_settings_that_keep_the_shapes_are_compared(said, cli):
     assert "with model.activation=relu, but this run has model.activation=tanh" in text
 
 
-def test_personal_layers_that_are_not_loaded_are_named(said, here):
-    said(*SHORT, "strategy=fedper", "hydra.run.dir=first")
-    assert json.loads((here / "first/summary.json").read_text())["own_models"] == "parts"
-    assert "because personal.safetensors is not loaded" in said(*SHORT, *CONTINUED)
+@pytest.mark.parametrize("strategy", ["fedper", "local_only"])
+def test_weights_without_the_personal_layers_of_their_run_are_refused(said, cli, here, strategy):
+    said(*SHORT, f"strategy={strategy}", "hydra.run.dir=first")
+    assert "lacks the personal layers or models" in cli(*SHORT, *CONTINUED).refused
+    assert "(accepted)" in said(*SHORT, *CONTINUED, "accept=[initial_weights]")
+    shared, personal = (load_file(f"first/{name}.safetensors") for name in ("model", "personal"))
+    one_client = shared | {name: rows[0] for name, rows in personal.items()}
+    save_file(one_client, "first/model.client0.safetensors")
+    own = "model.initial_weights=first/model.client0.safetensors", "hydra.run.dir=third"
+    assert "lacks" not in said(*SHORT, *own)
 
 
 @pytest.mark.parametrize(
