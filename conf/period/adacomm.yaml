@@ -1,5 +1,4 @@
-# AdaComm adapts the number of local steps per round to the loss. The number of rounds is fixed, so
-# a run takes fewer local steps than with a constant H.
+# AdaComm adapts the number of local steps per round to the loss.
 _target_: fedlocal.slots.period.AdaComm
 initial_period: ${H}
 gamma: 0.5            # multiplies the period if the loss-based rule did not shorten it

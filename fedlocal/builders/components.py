@@ -19,9 +19,9 @@ from fedlocal.builders.links import build_compressors
 from fedlocal.builders.model import import_custom_forward
 from fedlocal.builders.run_length import (
     build_lr_schedule,
+    fill_stop_at_steps,
     fit_run_length,
     spread_decay_over_steps,
-    warn_of_step_count_mismatch,
 )
 from fedlocal.data.dataset import NO_TOKEN, Dataset
 from fedlocal.data.lazy.inputs import CollatedInputs
@@ -77,6 +77,7 @@ def build_configured_strategy(cfg: DictConfig) -> Strategy:
     schedules = _build_schedules(cfg)
     strategy = (make_strategy := bind_strategy(schedules))()
     _check_strategy(cfg, strategy, schedules.get("period"))
+    fill_stop_at_steps(cfg, strategy.period)
     before = flatten_unresolved(cfg)
     if not strategy.rounds:
         fit_run_length(cfg, strategy.period)
@@ -130,7 +131,6 @@ def _check_strategy(cfg: DictConfig, strategy: Any, period: Component | None) ->
             f"{target} has {strategy.period}, which takes precedence over period={period}; leave"
             " one of the two out"
         )
-    warn_of_step_count_mismatch(cfg, strategy)
     if "region_latency_seconds" in cfg.clock and not isinstance(strategy.mixing, InRegions):
         log.warning(
             "this method has no regions, so its simulated time does not include the links between"
@@ -215,7 +215,8 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
         "period": period is not None and not length,
         "runtime.secure_aggregation": cfg.runtime.get("secure_aggregation"),
     }
-    fit_run_length(cfg, period_of(method.period, method.epochs))
+    fill_stop_at_steps(cfg, own_period := period_of(method.period, method.epochs))
+    fit_run_length(cfg, own_period)
     rate = build_lr_schedule(cfg)
     return method, RunProtocol(
         inner=_build_optimizer(cfg, {key: settings[key] for key in SGD_KEYS if key in settings}),

@@ -60,7 +60,7 @@ from fedlocal.builders.preprocessing import (
     check_model_fits_weights,
 )
 from fedlocal.builders.run_length import (
-    check_clock_adds_no_rounds,
+    check_horizons_fit_clock,
     list_horizons_in_rounds,
     set_rounds,
 )
@@ -257,7 +257,7 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
         # A resume bounds the lost rounds of a private run by its stored number.
         set_rounds(cfg, sim.rounds)
     if isinstance(sim, Simulation):
-        check_clock_adds_no_rounds(cfg, sim, horizons)
+        check_horizons_fit_clock(cfg, sim, horizons)
         if engine is not None:
             check_flower_supports_strategy(sim)
         # The training examples of other machines cannot be evaluated here.

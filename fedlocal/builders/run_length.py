@@ -44,7 +44,7 @@ from fedlocal.slots.inner.lr_schedules import (
     WarmupRate,
 )
 from fedlocal.slots.period import Epochs, Period, period_of
-from fedlocal.slots.period.adaptive import AdaComm, find_period_of_type, iter_nested_periods
+from fedlocal.slots.period.adaptive import find_period_of_type, iter_nested_periods
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checks import check_integer
@@ -61,6 +61,19 @@ _SHORTEST_EXCHANGE_SECONDS = 1e-12
 
 # `Period.steps_in`: the local steps in a number of rounds, or None if they are unknown.
 StepCounter = Callable[[int], Any]
+
+
+def fill_stop_at_steps(cfg: DictConfig, period: Period) -> None:
+    """Let a run that states no length end at `steps`, if its default rounds may take other steps.
+
+    A period in epochs keeps the default rounds, since its unit of work is not the step.
+    """
+    if cfg.stop_at_steps is not None:
+        return
+    if period.steps_in(1) is None:
+        cfg.stop_at_steps = find_period_of_type(period, Epochs) is None
+    else:
+        cfg.stop_at_steps = count_rounds_for_steps(period, cfg.steps) != cfg.rounds
 
 
 def fit_run_length(cfg: DictConfig, period: Period) -> None:
@@ -190,7 +203,7 @@ def list_horizons_in_rounds(cfg: DictConfig) -> list[str]:
     return [key for key in _list_references_to_rounds(cfg, groups) if key != "rate.shift"]
 
 
-def check_clock_adds_no_rounds(cfg: DictConfig, sim: Simulation, horizons: Sequence[str]) -> None:
+def check_horizons_fit_clock(cfg: DictConfig, sim: Simulation, horizons: Sequence[str]) -> None:
     """Raise ValueError if the clock gives a run or a client other rounds than the `horizons`."""
     _check_slow_clients_add_no_rounds(cfg, sim, horizons)
     _check_clients_keep_pace(cfg, sim, [key for key in horizons if key.startswith("rate.")])
@@ -270,23 +283,6 @@ def choose_limits(cfg: DictConfig, method: Strategy | Method) -> tuple[int, int 
     is_known = (innermost if uses_differential_privacy(cfg) else period).steps_in(1) is not None
     is_open = OmegaConf.is_interpolation(cfg, "rounds") and not is_known
     return max(cfg.steps, cfg.rounds) if is_open else cfg.rounds, cfg.steps
-
-
-def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
-    """Warn if a run that states no length takes other steps than the default of `steps`."""
-    if cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds") or strategy.rounds:
-        return
-    period = strategy.period
-    if period.steps_in(1) is not None:
-        differs = count_rounds_for_steps(period, cfg.steps) != cfg.rounds
-    else:
-        is_adaptive = any(type(one) is AdaComm for one in iter_nested_periods(period))
-        differs = is_adaptive and cfg.steps > cfg.rounds > 1
-    if differs and not is_budget_goal(cfg.get("goal")):
-        log.warning(
-            "with %s, the %s rounds that steps and H give do not take %s local steps; state steps"
-            " or rounds, and no stop_at_steps", period, cfg.rounds, cfg.steps,
-        )  # fmt: skip
 
 
 def count_rounds_for_steps(period: Period, steps: int) -> int:

@@ -84,7 +84,10 @@ _LENGTH_REFERENCE = re.compile(r"\$\{(rounds|steps)}")
 _PRIVATE_ROUNDS = "privacy.rounds"
 _FITTED_HORIZONS = (*DEFAULT_HORIZONS, BY_STEPS_KEY, DECAY_STEPS_KEY)
 # Keys and groups in which the build replaces null or auto.
-_OPEN = ("K", "batch_order", "dataset", "model", "evaluate", "goal", "runtime.supernodes")
+_OPEN = (
+    "K", "batch_order", "stop_at_steps", "dataset", "model", "evaluate", "goal",
+    "runtime.supernodes",
+)  # fmt: skip
 # References whose values the build or the moment decides.
 _DERIVED = re.compile(r"\$\{(rounds|steps|K)}|(default_\w+|goal_metric|now|hydra):")
 _FROM_DATA = "from the data"

@@ -316,7 +316,8 @@ def _resolve_stop_at_steps(
     """Replace a null `stop_at_steps`: true if `steps` is stated, and no later layer has `rounds`.
 
     The layers are the files, and then the lists of overrides in `commands`. A stated `rounds` of
-    the same layer is an upper limit, and one of an earlier layer is dropped.
+    the same layer is an upper limit, and one of an earlier layer is dropped. If neither is stated,
+    the null stays until the run knows its period.
     """
     if cfg.get("stop_at_steps", False) is not None:
         return
@@ -326,6 +327,8 @@ def _resolve_stop_at_steps(
     rounds = {at: str(layer["rounds"]) for at, layer in enumerate(layers) if "rounds" in layer}
     derived = [at for at, text in rounds.items() if "${steps}" in text]
     stated = max(rounds) if rounds and max(rounds) not in derived else None
+    if not steps and stated is None:
+        return
     cfg.stop_at_steps = bool(steps) and (stated is None or stated <= steps[-1])
     if cfg.stop_at_steps and stated is not None and stated < steps[-1]:
         cfg.rounds = rounds[derived[-1]]

@@ -47,7 +47,7 @@ TYPES = {
     "device": str,
     "precision": str,
     "spill": str | None,
-    "stop_at_steps": bool,
+    "stop_at_steps": bool | None,
     "clip_norm": float | None,
     # Privacy accounting reads the stored number.
     "checkpoint.every": int,

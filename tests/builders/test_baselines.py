@@ -97,7 +97,7 @@ def test_a_tuned_baseline_keeps_its_settings(baselines):
     ("line", "said"),
     [
         (f"fedavg strategy._target_={__name__}.with_lars", "use SGD, because"),
-        ("adacomm", "another number of local steps"),
+        ("adacomm stop_at_steps=false", "another number of local steps"),
         ("diloco +per_strategy.pooled.lr=0.3", "differs from that of strategy=diloco in inner"),
     ],
     ids=["optimizer", "length", "tuned"],

@@ -30,7 +30,7 @@ def read_summary(folder="run"):
 @pytest.mark.parametrize(
     ("overrides", "stops", "rounds"),
     [
-        ("", False, 100),
+        ("", None, 100),
         ("steps=400", True, 40),
         ("rounds=7", False, 7),
         ("steps=400 rounds=7", True, 7),
@@ -61,6 +61,41 @@ def test_the_later_layer_decides_between_steps_and_rounds(overrides, stops, roun
 )
 def test_a_run_takes_its_steps(cli, settings):
     assert run(cli, f"steps=200 {settings}")[-1]["local_steps"] == 200
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "strategy=adacomm rate=cosine",
+        "period=adacomm",
+        "strategy=scaffnew",
+        "strategy=async_diloco clock.seconds_per_step=[0.01,0.01,0.05,0.05]",
+        "strategy=fedlocal.Method strategy.period=40",
+        "period=switch period.at=5",
+        "strategy=one_shot",
+        "strategy=fedavg",
+    ],
+)
+def test_a_run_without_a_length_is_planned_like_that_of_the_default_steps(settings):
+    def plan(length):
+        cfg = compose(f"{SMALL} {settings} {length}").cfg
+        sim = build(cfg).simulation
+        return sim.rounds, sim.max_steps, sim.evaluate.every, cfg.get("rate")
+
+    assert plan("") == plan("steps=1000")
+
+
+def test_a_run_in_epochs_without_a_length_has_the_default_rounds():
+    sim = build(compose(f"{SMALL} period=epochs").cfg).simulation
+    assert (sim.rounds, sim.max_steps) == (100, None)
+
+
+@pytest.mark.parametrize("method", ["adacomm", "fedavg"])
+def test_a_run_takes_the_default_steps_and_stays_finished(cli, method):
+    *_, before, last = run(cli, f"strategy={method} H=200")
+    assert before["local_steps"] < 1000 <= last["local_steps"]
+    outcome = cli("resume=run")
+    assert "finished before" in outcome.out and " keeps " not in outcome.out + outcome.err
 
 
 def test_a_run_in_epochs_ends_with_the_round_that_reaches_its_steps(cli):

@@ -107,13 +107,13 @@ def test_the_steps_of_several_rounds_are_their_sum(period):
         "period=gaps period.gaps=[1,2]",
     ],
 )
-def test_a_schedule_gets_the_rounds_of_stated_steps_and_warns_of_the_default(given, caplog):
+def test_a_schedule_gets_the_rounds_of_its_stated_or_default_steps(given, caplog):
     cfg = composed("steps=64", "H=4", *given.split())
     period = build_configured_strategy(cfg).period
     assert period.steps_in(cfg.rounds - 1) < 64 <= period.steps_in(cfg.rounds)
+    period = build_configured_strategy(cfg := composed("H=4", *given.split())).period
+    assert period.steps_in(cfg.rounds - 1) < 1000 <= period.steps_in(cfg.rounds)
     assert not caplog.text
-    build_configured_strategy(composed("H=4", *given.split()))
-    assert "do not take 1000 local steps; state steps or rounds" in caplog.text
 
 
 def checked(*overrides: str) -> DictConfig:

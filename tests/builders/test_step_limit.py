@@ -21,10 +21,10 @@ def run(cli, *overrides):
     return outcome.out + outcome.err
 
 
-def test_adacomm_warns_and_resumes_to_its_steps(cli, summary, here):
-    assert "do not take 30 local steps" in run(cli, "strategy=adacomm", "stop_at_steps=false")
+def test_adacomm_resumes_to_its_steps(cli, summary, here):
+    run(cli, "strategy=adacomm", "stop_at_steps=false")
     assert read_rows(here / "run")[-1]["local_steps"] < 30
-    assert "do not take" not in run(cli, "strategy=adacomm", "stop_at_steps=true")
+    run(cli, "strategy=adacomm", "stop_at_steps=true")
     whole = summary(*SMALL, "strategy=adacomm", "stop_at_steps=true", name="whole")
     last = read_rows(here / "run")[-1]
     assert (last["local_steps"], last["train_loss"]) == (30, whole["train_loss"])
