@@ -45,6 +45,8 @@ log = get_logger(__name__)
 _PERTURBATIONS = (256, 64, 16)
 # Multiple of a rounding error, or of a perturbation's effect, that a difference may reach.
 _MARGIN = 4
+# Rounding errors that a sum over all pixels of a batch may collect.
+_RESIDUE = 256
 # Entries of a row that are subtracted at once.
 _BLOCK = 1 << 18
 
@@ -351,8 +353,11 @@ class EagerReferenceCall:
         changes = self._compute_norms(path, eager, before).nan_to_num(posinf=0.0)
         # A result without an earlier value is compared with its own size, which is far larger.
         tolerance = eps ** (0.75 if before is None else 0.5)
-        # A gradient that should be zero holds rounding errors of the size of the others'.
         floor = _MARGIN * eps * (sizes + changes.amax(0))
+        # A gradient that should be zero, as of a bias before BatchNorm, is what rounding leaves of
+        # a long sum whose terms have the size of the others'.
+        residue = _RESIDUE * eps * changes.amax(0)
+        floor = floor + residue * (changes <= floor + residue)
         # An eager result whose norm overflows means that the client has diverged either way.
         errors = errors.masked_fill((errors <= tolerance * changes + floor) | ~sizes.isfinite(), 0)
         rows = zip(self._split_by_parameter(path, eager), errors, strict=True)

@@ -1,6 +1,7 @@
 """A compiled step is accepted if it rounds differently, and rejected if it is wrong."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -170,3 +171,17 @@ def test_an_entry_that_is_not_finite_does_not_widen_the_tolerance(extreme):
     expected = torch.tensor([extreme, 500.0])
     assert is_accepted(lambda x: expected[None], [torch.zeros(2)], expected.clone())
     assert not is_accepted(lambda x: expected[None], [torch.zeros(2)], torch.tensor([extreme, 1.0]))
+
+
+@pytest.mark.parametrize(
+    ("gradient", "error", "differing"), [(0, 1e-5, ""), (0, 1e-4, "bias"), (1e-3, 1e-5, "bias")]
+)
+def test_a_gradient_that_should_be_zero_may_keep_the_residue_of_a_long_sum(
+    gradient, error, differing
+):
+    """A convolution's bias before BatchNorm had 7e-6, on 32 images of 28 x 28 pixels."""
+    spec = SimpleNamespace(names=("weight", "bias"), sizes=(1, 1), size=2)
+    step, start = (lambda x: x + torch.tensor([[1.0, gradient]])), torch.zeros(1, 2)
+    eager = EagerReferenceCall(step, (start,), is_step=True, layout=(spec, None, None))
+    found = step(start) + torch.tensor([[0, error]])
+    assert eager.find_difference(step(start), found) == differing
