@@ -30,13 +30,15 @@ from torch.utils.data import default_collate
 
 from fedlocal.data.lazy.examples import BatchRequest, concat_labels_without_loading
 from fedlocal.data.lazy.prefetch import Prefetcher
-from fedlocal.data.lazy.stream import (
+from fedlocal.data.lazy.probe import (
     UNREPEATABLE_MESSAGE,
     ExampleMetadata,
-    ExampleStream,
     MetadataRequest,
-    Stream,
     select_spaced_rows,
+)
+from fedlocal.data.lazy.stream import (
+    ExampleStream,
+    Stream,
     stack_labels_if_complete,
     warn_of_slow_target_scan,
 )

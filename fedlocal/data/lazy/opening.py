@@ -37,16 +37,16 @@ from fedlocal.data.lazy.examples import (
 from fedlocal.data.lazy.inputs import CollatedInputs, CollatedStream, StreamedInputs
 from fedlocal.data.lazy.loader_options import warn_of_unused_options
 from fedlocal.data.lazy.prefetch import Prefetcher
-from fedlocal.data.lazy.stream import (
+from fedlocal.data.lazy.probe import (
     ACCUMULATING_MESSAGE,
     OVERWRITTEN_MESSAGE,
     SAMPLE_SIZE,
     UNREPEATABLE_MESSAGE,
     ReproducibilityProbe,
-    open_pair_stream,
     remember_recent_reads,
     select_spaced_rows,
 )
+from fedlocal.data.lazy.stream import open_pair_stream
 from fedlocal.data.lazy.structures import is_flat_xy_pair
 from fedlocal.data.pixels import Pixels
 from fedlocal.utils.run_warnings import get_logger
@@ -97,6 +97,7 @@ class DatasetOpener:
             collated, and lazy examples that contain NaN only warn.
         cleanup: Restores the datasets' random generators; close it after the last dataset.
         has_drawn: Set once loading has used a global or unseeded random generator.
+        fits_in_memory: Set once examples are streamed only for their random transforms.
     """
 
     stream: bool | None = None
@@ -109,6 +110,7 @@ class DatasetOpener:
     is_eager: bool = False
     cleanup: ExitStack = field(default_factory=ExitStack)
     has_drawn: bool = False
+    fits_in_memory: bool = False
 
     def open_datasets(
         self, datasets: Mapping[str, Any], is_evaluated: bool = False
@@ -139,7 +141,7 @@ class DatasetOpener:
             if may_stream and joined.is_random and not joined.lazy:
                 self.cleanup.close()
                 self.has_drawn = False
-                self.stream = True
+                self.stream = self.fits_in_memory = True
                 return self.open_datasets(datasets)
         if wants_stream and joined.lazy is None:
             joined = joined._replace(lazy=self._concatenate_lazily(datasets))
@@ -252,9 +254,10 @@ class DatasetOpener:
         if may_stack and has_pairs and not is_converted and faulty is None:
             prefetcher.stop()
             try:
-                x = StreamedInputs.from_stream(
-                    open_pair_stream(lazy, workers, allows_nan=self.is_eager)
-                )
+                pairs = open_pair_stream(lazy, workers, allows_nan=self.is_eager)
+                if self.fits_in_memory:
+                    pairs.keep_fixed_reads()
+                x = StreamedInputs.from_stream(pairs)
             except ValueError as error:
                 if is_missing_value_error(error, allows_nan=self.is_eager) and not lazy.loaders:
                     raise

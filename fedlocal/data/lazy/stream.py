@@ -1,21 +1,15 @@
-"""Streams of examples whose inputs are read on demand and whose targets are in memory.
-
-`ExampleStream` reads pairs (x, y) of one shape. `ReproducibilityProbe` inspects a sample of any
-dataset's examples before a stream is opened.
-"""
+"""Streams of examples whose inputs are read on demand and whose targets are in memory."""
 
 import hashlib
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from copy import copy
-from dataclasses import dataclass
-from functools import lru_cache, partial
-from math import prod
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import default_collate
 
@@ -29,11 +23,9 @@ from fedlocal.data.lazy.examples import (
     concat_labels_without_loading,
 )
 from fedlocal.data.lazy.prefetch import BatchQueue, Prefetcher
+from fedlocal.data.lazy.probe import select_spaced_rows
 from fedlocal.data.lazy.structures import (
     hash_nested_values,
-    is_array,
-    is_flat_xy_pair,
-    iterate_leaf_values,
 )
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.files.reading import FileRefused
@@ -45,28 +37,8 @@ log = get_logger(__name__)
 # Most examples of a request that is part of a larger read.
 _MAX_BLOCK_EXAMPLES = 32
 
-# Number of evenly spaced examples that are checked and hashed when sets are opened.
-SAMPLE_SIZE = 16
 # Number of examples from which a pass that only collects targets is reported.
 _LONG_PASS_EXAMPLES = 10_000
-# The numbers in the examples that `remember_recent_reads` keeps, and the least and most examples.
-_REMEMBERED_NUMBERS, _REMEMBERED_EXAMPLES = 1 << 26, (32, 1 << 14)
-# Types of inputs and targets that streamed pairs keep.
-_PRESERVED_DTYPES = ("float32", "float64", "int64", "int")
-UNREPEATABLE_MESSAGE = (
-    "{} differs between two reads with the same seed, so no other run or resume repeats these"
-    " numbers; do not change stored rows, and draw from the global generator of Python, NumPy or"
-    " PyTorch, or from a generator that is an attribute of the Dataset or the collate_fn"
-)
-OVERWRITTEN_MESSAGE = (
-    "reading {} changes its stored values in place, so each further read gives other data; let"
-    " __getitem__ and the transforms work on a copy"
-)
-ACCUMULATING_MESSAGE = (
-    "{} depends on how it was read before, as when a random transform changes stored values in"
-    " place. Such changes accumulate over the whole run, also in workers; let __getitem__, the"
-    " transforms and the collate_fn work on a copy"
-)
 
 
 class PairBatch(NamedTuple):
@@ -125,6 +97,8 @@ class Stream:
         self.examples = prefetcher.examples
         self.name = self.examples.name
         self._expected: dict[bytes, tuple[BatchQueue, int]] = {}
+        # The inputs [n, ...] of `keep_fixed_reads`, and which of them have been read.
+        self._kept: tuple[Tensor, NDArray[np.bool_]] | None = None
 
     def prefetch_batches(self, clients: Sequence[Sequence[BatchRequest]]) -> None:
         """Queue each client's batches for prefetching, replacing the earlier queues."""
@@ -172,9 +146,12 @@ class ExampleStream(Stream):
         else:
             warn_of_slow_target_scan(self.name, count)
             self.targets = targets.new_empty(count, *targets.shape[1:])
-            for block_slice, batch in self._read_unchecked_blocks(np.arange(count)):
+            places = self._split_into_blocks(count)
+            every = np.arange(count)
+            batches = self.prefetcher.iterate([BatchRequest(every[place]) for place in places])
+            for place, batch in zip(places, batches, strict=True):
                 _check_same_shape_and_dtype(self.first_example, batch)
-                self.targets[block_slice] = batch.y
+                self.targets[place] = batch.y
         digest = hashlib.sha256(identity)
         for part in (inputs, self.targets):
             digest.update(part.contiguous().numpy().data)
@@ -183,15 +160,36 @@ class ExampleStream(Stream):
 
     def iterate(self, requests: Sequence[BatchRequest]) -> Iterator[PairBatch]:
         """Yield the checked batch of each request."""
-        return map(self._check_batch, requests, self.prefetcher.iterate(requests), strict=False)
+        are_kept = [*map(self._is_kept, requests)]
+        missing = [one for one, is_kept in zip(requests, are_kept, strict=True) if not is_kept]
+        batches = self.prefetcher.iterate(missing)
+        for request, is_kept in zip(requests, are_kept, strict=True):
+            rows = torch.tensor(request.rows, dtype=torch.int64)
+            if is_kept and self._kept is not None:
+                name = self.examples.describe_item(request.rows[0])
+                yield PairBatch(self._kept[0][rows], self.targets[rows], name)
+                continue
+            batch = self._check_batch(request, next(batches))
+            if self._kept is not None and request.seeds is None:
+                self._kept[0][rows], self._kept[1][request.rows] = batch.x, True
+            yield batch
+
+    def keep_fixed_reads(self) -> None:
+        """Keep each example's fixed draw from its first read on, for later evaluations."""
+        inputs, count = self.first_example.x, len(self.targets)
+        self._kept = inputs.new_empty(count, *inputs.shape[1:]), np.zeros(count, bool)
+
+    def _is_kept(self, request: BatchRequest) -> bool:
+        # A site that tracks which examples it uses must see every read.
+        if self._kept is None or request.seeds is not None or self.prefetcher.was_taken is not None:
+            return False
+        return bool(self._kept[1][request.rows].all())
 
     def iterate_blocks(self, rows: IntArray) -> Iterator[tuple[slice, PairBatch]]:
         """Read examples in blocks with fixed transform seeds; yield (slice of `rows`, batch)."""
-        blocks = self._read_unchecked_blocks(rows)
-        return (
-            (block_slice, self._check_batch(BatchRequest(rows[block_slice]), batch))
-            for block_slice, batch in blocks
-        )
+        places = self._split_into_blocks(len(rows))
+        batches = self.iterate([BatchRequest(rows[place]) for place in places])
+        return zip(places, batches, strict=True)
 
     def take_inputs(self, request: BatchRequest) -> Tensor:
         """Return the inputs of one client's step, which the caller may overwrite.
@@ -233,14 +231,10 @@ class ExampleStream(Stream):
             )
         return [recent[key] for key in keys]
 
-    def _read_unchecked_blocks(self, rows: IntArray) -> Iterator[tuple[slice, PairBatch]]:
-        """Read examples in blocks without validating them; yield (slice of `rows`, batch)."""
-        size = min(_MAX_BLOCK_EXAMPLES, max(1, -(-len(rows) // max(1, self.prefetcher.workers))))
-        places = [slice(start, start + size) for start in range(0, len(rows), size)]
-        batches = self.prefetcher.iterate(
-            [BatchRequest(rows[block_slice]) for block_slice in places]
-        )
-        return zip(places, batches, strict=True)
+    def _split_into_blocks(self, count: int) -> list[slice]:
+        """Cut a read of many examples into requests that keep all workers busy."""
+        size = min(_MAX_BLOCK_EXAMPLES, max(1, -(-count // max(1, self.prefetcher.workers))))
+        return [slice(start, start + size) for start in range(0, count, size)]
 
     def _check_batch(self, request: BatchRequest, batch: PairBatch) -> PairBatch:
         """Validate and return a batch; fixed targets must equal the cached targets."""
@@ -371,90 +365,6 @@ def _make_request_key(request: BatchRequest) -> bytes:
     return np.stack([request.rows, request.seeds], dtype=np.int64).tobytes()
 
 
-class ExampleMetadata(NamedTuple):
-    """The shapes, label and reproducibility of one example.
-
-    Attributes:
-        name: The example's name in messages.
-        shapes: The shapes of its arrays.
-        label: The last entry of a tuple, if that is one number; otherwise None.
-        is_pair: Whether the example is a plain pair (x, y).
-        is_converted: Whether streaming the pair would convert x or y, for example from float16, so
-            that its batches would differ from those of a `DataLoader`.
-        is_random: Whether another read may change the example. Only a `ReproducibilityProbe` sets
-            this field and `fault`.
-        fault: Template of a message that says why repeated reads of the example differ, or "".
-    """
-
-    name: str
-    shapes: tuple[Any, ...]
-    label: float | None
-    is_pair: bool
-    is_converted: bool
-    is_random: bool = False
-    fault: str = ""
-
-
-class MetadataRequest(BatchRequest):
-    """A data-loading request that returns each example's shapes and label instead of a batch."""
-
-    def read_from(self, examples: LazyExamples) -> list[ExampleMetadata]:
-        with examples.locate_examples(self) as places:
-            return [self._read_metadata(*place) for place in places]
-
-    def _read_metadata(self, source: LazyDataset, row: int, seed: int) -> ExampleMetadata:
-        return _extract_example_metadata(source.read_item(row, seed), source.describe_item(row))
-
-
-class ReproducibilityProbe(MetadataRequest):
-    """A data-loading request that tests whether a dataset's examples can be read reproducibly.
-
-    Each example is read twice with one seed, then with another seed, and then with the first again.
-    The returned metadata tell whether it has random transforms, ignores the seed, or is modified in
-    place by being read.
-    """
-
-    def _read_metadata(self, source: LazyDataset, row: int, seed: int) -> ExampleMetadata:
-        item = source.read_item(row, seed)
-        example = _extract_example_metadata(item, source.describe_item(row))
-        first = hash_nested_values(item)
-        if hash_nested_values(source.read_item(row, seed)) != first:
-            if hash_nested_values(item) != first:
-                return example._replace(fault=OVERWRITTEN_MESSAGE)
-            return example._replace(is_random=True, fault=UNREPEATABLE_MESSAGE)
-        if hash_nested_values(source.read_item(row, seed ^ 1)) == first:
-            return example
-        # An in-place cutout is idempotent under one seed, but another seed's erasure persists.
-        is_restored = hash_nested_values(source.read_item(row, seed)) == first
-        return example._replace(is_random=True, fault="" if is_restored else ACCUMULATING_MESSAGE)
-
-
-@dataclass(eq=False)
-class _RememberedDataset(LazyDataset):
-    """A dataset whose examples come from `recall`, given the dataset, the index and the seed."""
-
-    recall: Callable[[LazyDataset, int, int], Any] = LazyDataset.read_item
-
-    def read_item(self, index: int, seed: int) -> Any:
-        # A `collate_fn` may remove entries of its examples.
-        return copy(self.recall(self, index, seed))
-
-
-def remember_recent_reads(
-    examples: LazyExamples, sample: Sequence[ExampleMetadata]
-) -> LazyExamples:
-    """Let examples that ignore their seed repeat, while one step or check reads them again."""
-    numbers = max(sum(map(prod, one.shapes)) for one in sample)
-    size = int(np.clip(_REMEMBERED_NUMBERS // max(1, numbers), *_REMEMBERED_EXAMPLES))
-    recall = lru_cache(size)(LazyDataset.read_item)
-    return LazyExamples([_RememberedDataset(**vars(one), recall=recall) for one in examples.sets])
-
-
-def select_spaced_rows(num_examples: int, max_rows: int = SAMPLE_SIZE) -> IntArray:
-    """Return up to `max_rows` evenly spaced indices into a dataset of `num_examples` examples."""
-    return np.unique(np.linspace(0, num_examples - 1, max_rows).astype(np.int64))
-
-
 def stack_labels_if_complete(labels: Sequence[float | None]) -> Tensor | None:
     """Return labels as int64 or float64, [n]; None if one is missing or not finite."""
     if None in labels or not np.isfinite(array := np.array(labels)).all():
@@ -471,19 +381,3 @@ def warn_of_slow_target_scan(dataset_name: str, num_examples: int) -> None:
             dataset_name,
             num_examples,
         )
-
-
-def _extract_example_metadata(item: Any, example_name: str) -> ExampleMetadata:
-    """Return the shapes, scalar label and structure of a dataset item."""
-    shapes = tuple([*one.shape] for one in iterate_leaf_values(item) if is_array(one) and one.ndim)
-    last = item[-1] if isinstance(item, tuple | list) and len(item) > 1 else None
-    label = np.asarray(last.tolist() if isinstance(last, Tensor) and not last.ndim else None)
-    if isinstance(last, int | float | np.generic | np.ndarray):
-        label = np.asarray(last)
-    is_label = label.ndim == 0 and label.dtype.kind in "biuf"
-    is_pair = is_flat_xy_pair(item) and not any(isinstance(part, str) for part in item)
-    kinds = {str(getattr(part, "dtype", type(part).__name__)) for part in item} if is_pair else ()
-    is_converted = any(kind.removeprefix("torch.") not in _PRESERVED_DTYPES for kind in kinds)
-    return ExampleMetadata(
-        example_name, shapes, label.item() if is_label else None, is_pair, is_converted
-    )

@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import strategies
-from fedlocal import Clients, Method, Vmapped
+from fedlocal import Clients, Evaluate, Method, Vmapped
 from tests.support.data.streamed_sets import Noisy, simulate
 from tests.support.methods.problem import BATCH, SEED, TEST, create_mlp, draw_clients, drop_times
 
@@ -195,3 +195,16 @@ def test_a_run_that_has_loaded_its_transforms_continues_so(tmp_path):
 
     train(1, stream=False, resume=tmp_path)
     assert torch.equal(train(2, resume=tmp_path), train(2, stream=False))
+
+
+@pytest.mark.parametrize("method", [FEDAVG, Method(0.2, 3)], ids=["slots", "method"])
+def test_evaluations_read_an_example_once_unless_streaming_is_stated(method):
+    def count_reads(every, stream):
+        sets = create_sets()
+        result = simulate(method, sets, rounds=4, stream=stream, evaluate=Evaluate(every=every))
+        return sum(one.reads for one in sets), drop_times(result)
+
+    (often, rows), (once, _) = count_reads(1, None), count_reads(4, None)
+    stated, expected = count_reads(1, True)
+    assert often == once and rows == expected
+    assert stated > count_reads(4, True)[0]
