@@ -16,7 +16,8 @@ Many strategies share these arguments:
 - `buffers`: What happens to the clients' momentum buffers after each round: "keep", "reset" or
   "average".
 - `weights`: Aggregation weights of the clients: "uniform", "examples" for their numbers of training
-  examples, or "batch_size" for the examples in their mini-batches.
+  examples, or "batch_size" for the examples in their mini-batches. None, the default, is
+  "examples", unless a setting needs equal weights (`Strategy.fill_weights`).
 - `uplink`, `downlink`: Compressors of the clients' uploads and of the server's broadcast.
 - `graph`: Communication graph, a name or an object (see `fedlocal.slots.mixing.as_graph`).
 """

@@ -25,7 +25,7 @@ def ri_sgd(
     nesterov: bool,
     weight_decay: float,
     buffers: Buffers,
-    weights: Weights,
+    weights: Weights | None,
 ) -> Strategy:
     """Return the training strategy of RI-SGD, which is `local_sgd`, after validating `mu`.
 
@@ -41,7 +41,8 @@ def ri_sgd(
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
         buffers: Whether to "keep", "reset" or "average" the momentum buffers after each round.
-        weights: Aggregation weights: "uniform", or by "examples" or "batch_size".
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     check_number("mu", mu)
     if not 0 <= mu < 1:

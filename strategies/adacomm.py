@@ -42,7 +42,7 @@ def adacomm(
     nesterov: bool = False,
     weight_decay: float = 0.0,
     buffers: Buffers = "keep",
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return AdaComm, local SGD that adapts the number of local steps to the training loss.
 
@@ -67,8 +67,8 @@ def adacomm(
         weight_decay: Weight decay of the clients' optimizer.
         buffers: What happens to the clients' momentum buffers after each round: "keep" them,
             "reset" them to zero, or "average" them over the clients.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, buffers, momentum, nesterov, weight_decay),

@@ -23,6 +23,7 @@ from dataclasses import replace
 from fedlocal.slots import Rate
 from fedlocal.slots.inner.adamw import AdamW, DecayedParameters, restrict_weight_decay
 from fedlocal.slots.inner.sgd import reject_unsupported_options
+from fedlocal.slots.mixing import Weights
 from fedlocal.slots.mixing.server_steps import GradientStep
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
@@ -36,6 +37,7 @@ def adamw(
     decayed: DecayedParameters = "all",
     momentum: float = 0.0,
     nesterov: bool = False,
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return data-parallel AdamW, which averages the clients' gradients at every step.
 
@@ -48,6 +50,8 @@ def adamw(
             and the gains of normalization layers.
         momentum: Must be 0. Set the first of `betas` instead.
         nesterov: Must be False, because AdamW has no Nesterov momentum.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     reason = "AdamW's momentum is the first of betas. Set betas instead"
     reject_unsupported_options("adamw", reason, momentum=momentum, nesterov=nesterov)
@@ -55,5 +59,5 @@ def adamw(
     inner = restrict_weight_decay(
         AdamW(lr, "keep", (betas[0], betas[1]), eps, weight_decay), decayed
     )
-    server = GradientStep(replace(inner, lr=1.0))
+    server = GradientStep(replace(inner, lr=1.0), weights=weights)
     return Strategy(inner=inner, period=ConstantPeriod(1), mixing=server)

@@ -182,7 +182,7 @@ def async_diloco(
     return replace(
         base,
         period=Grace(BySpeed(base.period) if by_speed else base.period, grace),
-        mixing=EachArrival(),
+        mixing=EachArrival("uniform"),
         outer=DelayedNesterov(outer_lr, outer_momentum, buffer_size, activation),
         timing=Timing.ASYNCHRONOUS,
     )

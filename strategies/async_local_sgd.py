@@ -13,26 +13,30 @@ read, H -> period.
 
 Differences from the paper: the paper bounds the delay of reads and writes. Here a read or a write
 takes the time that the simulated clock assigns to its message, and the order of arrivals determines
-the staleness.
+the staleness. The paper's factor 1 / K is `weights="uniform"`; by default, the factor is the
+client's share of all examples.
 """
 
 from dataclasses import dataclass
 
 from torch import Tensor
 
-from fedlocal.slots import Guarantee, Mixing, Period, Rate, Round, Timing
+from fedlocal.slots import Guarantee, Period, Rate, Round, Timing
+from fedlocal.slots.capabilities import WeighsExamples
 from fedlocal.slots.inner import sgd
+from fedlocal.slots.mixing import Weights
+from fedlocal.slots.mixing.base import Weighted
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import Tree, weighted_mean
 
 
 @dataclass(frozen=True)
-class OnArrival(Mixing):
+class OnArrival(Weighted, WeighsExamples):
     """An asynchronous aggregation rule that adds each update to the global model when it arrives.
 
-    If S of all K clients arrive, the model moves by S / K times their mean update. Stale updates
-    are not down-weighted.
+    An update counts with its client's share of all weights, which is 1 / K for equal weights. Stale
+    updates are not down-weighted.
     """
 
     @property
@@ -52,6 +56,7 @@ def async_local_sgd(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return asynchronous local SGD, in which the server applies each update on arrival.
 
@@ -63,10 +68,12 @@ def async_local_sgd(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(period),
-        mixing=OnArrival(),
+        mixing=OnArrival(weights=weights),
         timing=Timing.ASYNCHRONOUS,
     )

@@ -95,7 +95,7 @@ def bmuf(
     local_nesterov: bool = False,
     weight_decay: float = 0.0,
     buffers: Buffers = "reset",
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return BMUF, local SGD with block momentum on the server. A block is one round.
 
@@ -112,8 +112,8 @@ def bmuf(
         weight_decay: Weight decay of the clients' optimizer.
         buffers: What happens to the clients' momentum buffers after each round: "keep" them,
             "reset" them to zero, or "average" them over the clients.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, buffers, local_momentum, local_nesterov, weight_decay),

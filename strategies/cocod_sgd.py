@@ -36,7 +36,8 @@ from fedlocal.slots import (
 from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner import sgd
-from fedlocal.slots.mixing import OwnModels
+from fedlocal.slots.mixing import OwnModels, Weights
+from fedlocal.slots.mixing.base import Weighted
 from fedlocal.slots.mixing.gossip import build_gossip_compressor
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
@@ -54,7 +55,7 @@ class LastLocalUpdate(NamedTuple):
 
 
 @dataclass(frozen=True)
-class MeanOfStarts(OwnModels, ReadsSums, SendsStartModel, Elementwise):
+class MeanOfStarts(Weighted, OwnModels, ReadsSums, SendsStartModel, Elementwise):
     """CoCoD-SGD's aggregation rule, which averages the models from which clients started a round.
 
     The averaging can therefore overlap with the local steps. Each client starts the next round from
@@ -88,6 +89,7 @@ def cocod_sgd(
     nesterov: bool = False,
     weight_decay: float = 0.0,
     uplink: Compressor = Identity(),
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return CoCoD-SGD, which averages the round's initial models while the clients compute.
 
@@ -99,11 +101,13 @@ def cocod_sgd(
         weight_decay: Weight decay of the clients' optimizer.
         uplink: Compressor of the updates that the clients upload. The default does not compress. A
             compressor with error feedback is rejected.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(period),
         uplink=build_gossip_compressor(uplink),
-        mixing=MeanOfStarts(),
+        mixing=MeanOfStarts(weights=weights),
         timing=Timing.OVERLAPPED,
     )

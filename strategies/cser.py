@@ -32,7 +32,7 @@ from torch import Tensor
 from fedlocal.slots import Compressor, Guarantee, Period, Rate
 from fedlocal.slots.compress import Contractive, ErrorReset, RandomK, TopK
 from fedlocal.slots.inner import sgd
-from fedlocal.slots.mixing import WeightedMean
+from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 
@@ -81,6 +81,7 @@ def cser(
     momentum: float = 0.0,
     nesterov: bool = True,
     weight_decay: float = 0.0,
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return CSER, in which clients keep their compression error in their local models.
 
@@ -95,10 +96,12 @@ def cser(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum. It has no effect if `momentum` is 0.
         weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov and momentum != 0, weight_decay),
         period=period_of(period),
         uplink=ErrorReset(Contractive(uplink), Contractive(reset), reset_period),
-        mixing=Bifurcated(),
+        mixing=Bifurcated(weights),
     )

@@ -216,5 +216,5 @@ def decoupled_diloco(
     return replace(
         streaming,
         period=Quorum(streaming.period, clients=quorum, grace=grace),
-        mixing=MERGE_RULES[merge](mask=Fragments(fragments, stripes), delay=delay),
+        mixing=MERGE_RULES[merge]("uniform", mask=Fragments(fragments, stripes), delay=delay),
     )

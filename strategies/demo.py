@@ -27,11 +27,13 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Compressor, Mixing, Rate, ReadsSums, Round
+from fedlocal.slots import Compressor, Rate, ReadsSums, Round
 from fedlocal.slots.compress import DCT, ChunkedTopK, decayed_feedback
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner.base import SGD, check_weight_decay
 from fedlocal.slots.inner.sgd import reject_unsupported_options
+from fedlocal.slots.mixing import Weights
+from fedlocal.slots.mixing.base import Weighted
 from fedlocal.slots.mixing.partial import MeanOver, average_over_senders, check_mean_over
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
@@ -41,7 +43,7 @@ DEFAULT_UPLINK = DCT(ChunkedTopK(k=32))
 
 
 @dataclass(frozen=True)
-class SignOfMean(Mixing, ReadsSums):
+class SignOfMean(Weighted, ReadsSums):
     """DeMo's aggregation rule, which steps along the sign of the clients' mean decoded update.
 
     Every coordinate moves by the learning rate, and decoupled weight decay is applied.
@@ -51,6 +53,7 @@ class SignOfMean(Mixing, ReadsSums):
 
     def __post_init__(self) -> None:
         """Raise ValueError for a negative weight decay."""
+        super().__post_init__()
         check_weight_decay(self.weight_decay)
 
     def mix(
@@ -98,6 +101,7 @@ def demo(
     momentum: float = 0.0,
     nesterov: bool = False,
     mean_over: MeanOver = "clients",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return DeMo, sign descent on the clients' compressed momenta with one step per round.
 
@@ -114,6 +118,8 @@ def demo(
         nesterov: Must be False, because the method has no Nesterov momentum.
         mean_over: "clients" averages each coefficient over all clients. "senders" averages it over
             the clients that sent it, as the authors' code does, and needs a DCT `uplink`.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     reject_unsupported_options(
         "demo",
@@ -123,14 +129,14 @@ def demo(
     )
     check_mean_over(mean_over)
     link = decayed_feedback(uplink, error_decay)
-    mixing = SignOfMean(weight_decay)
+    mixing = SignOfMean(weight_decay, weights=weights)
     if mean_over == "senders":
         if not isinstance(link.compressor, DCT):
             raise ValueError(
                 f"mean_over=senders averages cosine coefficients, and uplink={link.compressor}"
                 " sends none; use uplink=dct_topk, or mean_over=clients"
             )
-        mixing = SignOfSendersMean(weight_decay, transform=link.compressor)
+        mixing = SignOfSendersMean(weight_decay, transform=link.compressor, weights=weights)
     return Strategy(
         inner=SGD(lr),
         period=ConstantPeriod(1),

@@ -44,7 +44,7 @@ def des_loc(
     eps: float = 1e-4,
     weight_decay: float = 0.0,
     decayed: DecayedParameters = "all",
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
 ) -> Strategy:
@@ -61,8 +61,8 @@ def des_loc(
         weight_decay: Decoupled weight decay of the clients' Adam, as in AdamW.
         decayed: Parameters to which weight decay applies: "all", or "matrices" to exclude biases
             and the gains of normalization layers.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Must be 0. Set the first of `betas` instead.
         nesterov: Must be False, because the clients do not use SGD.
     """

@@ -24,6 +24,7 @@ from fedlocal.slots import Compressor, Rate
 from fedlocal.slots.compress import QSGD
 from fedlocal.slots.compress.shifted import Shifted, unwrap_and_require_unbiased
 from fedlocal.slots.inner import sgd
+from fedlocal.slots.mixing import Weights
 from fedlocal.slots.mixing.server_steps import ShiftedMean
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
@@ -36,6 +37,7 @@ def diana(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return DIANA, which compresses gradient differences and takes one local step per round.
 
@@ -50,7 +52,10 @@ def diana(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     link = Shifted(unwrap_and_require_unbiased("diana", uplink), alpha)
     inner = sgd(lr, "keep", momentum, nesterov, weight_decay)
-    return Strategy(inner, ConstantPeriod(1), uplink=link, mixing=ShiftedMean(link))
+    mixing = ShiftedMean(link, weights=weights)
+    return Strategy(inner, ConstantPeriod(1), uplink=link, mixing=mixing)

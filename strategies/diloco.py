@@ -33,7 +33,7 @@ def diloco(
     weight_decay: float = 0.1,
     betas: tuple[float, float] = (0.9, 0.95),
     buffers: Buffers = "keep",
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     decayed: DecayedParameters = "all",
@@ -52,8 +52,8 @@ def diloco(
         betas: Decay rates of AdamW's first and second moment estimates, each in [0, 1).
         buffers: What happens to AdamW's moments after each round: "keep" them, "reset" them to
             zero, or "average" them over the clients.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Must be 0. Set the first of `betas` or `outer_momentum` instead.
         nesterov: Must be False, because the clients do not use SGD.
         decayed: Parameters to which weight decay applies: "all", or "matrices" to exclude biases

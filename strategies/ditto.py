@@ -91,7 +91,7 @@ def ditto(
     pull: float = 1.0,
     own_lr: float | None = None,
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -106,8 +106,8 @@ def ditto(
         own_lr: Learning rate of the personalized models. None means `lr`.
         epochs: Number of local epochs per round, which overrides `period`. With None, the clients
             take `period` steps.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.

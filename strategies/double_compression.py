@@ -35,7 +35,7 @@ def double_compression(
     buffers: Buffers = "keep",
     nesterov: bool = False,
     weight_decay: float = 0.0,
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return local SGD with compression and error feedback in both directions.
 
@@ -49,8 +49,8 @@ def double_compression(
             "reset" them to zero, or "average" them over the clients.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, buffers, momentum, nesterov, weight_decay),

@@ -35,7 +35,7 @@ def double_squeeze(
     nesterov: bool = False,
     weight_decay: float = 0.0,
     buffers: Buffers = "keep",
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return DoubleSqueeze: one step per round, compressed with error feedback in both directions.
 
@@ -50,8 +50,8 @@ def double_squeeze(
         weight_decay: Weight decay of the clients' optimizer.
         buffers: What happens to the clients' momentum buffers after each round: "keep" them,
             "reset" them to zero, or "average" them over the clients.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return double_compression(
         lr, 1, uplink, downlink, momentum, buffers, nesterov, weight_decay, weights

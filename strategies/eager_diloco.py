@@ -30,7 +30,8 @@ from fedlocal.slots import OuterOptimiser, Period, Rate, Round, Switches, Timing
 from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.inner.adamw import DecayedParameters
 from fedlocal.slots.inner.sgd import reject_unsupported_options
-from fedlocal.slots.mixing import OwnModels
+from fedlocal.slots.mixing import OwnModels, Weights
+from fedlocal.slots.mixing.base import Weighted
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import Tree
@@ -51,7 +52,7 @@ class EagerState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class EagerMean(OwnModels, Elementwise):
+class EagerMean(Weighted, OwnModels, Elementwise):
     """An aggregation rule in which each client takes an outer step without waiting for the others.
 
     The optimizer `outer` steps along the mean of the client's current update and the other clients'
@@ -71,6 +72,9 @@ class EagerMean(OwnModels, Elementwise):
     def mix(
         self, state: EagerState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, EagerState]:
+        if self.weights != "uniform":
+            # The plain mean of these is the weighted mean of the updates.
+            received = len(anchor) * info.weights[:, None] * received
         updates = torch.zeros_like(anchor).index_copy(0, clients, received)
         stale_sums = state.before.sum(0) - state.before
         move, outer = self.outer.step(-(stale_sums + updates) / len(anchor), state.outer, info)
@@ -87,6 +91,7 @@ def eager_diloco(
     momentum: float = 0.0,
     nesterov: bool = False,
     decayed: DecayedParameters = "all",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return DiLoCo with eager updates, which overlaps communication with computation.
 
@@ -105,6 +110,8 @@ def eager_diloco(
         nesterov: Must be False, because the clients do not use SGD.
         decayed: Parameters to which weight decay applies: "all", or "matrices" to exclude biases
             and the gains of normalization layers.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     reason = (
         "AdamW's momentum is the first of betas, the outer momentum is outer_momentum. Set one of"
@@ -112,4 +119,5 @@ def eager_diloco(
     )
     reject_unsupported_options("eager_diloco", reason, momentum=momentum, nesterov=nesterov)
     base = diloco(lr, period, outer_lr, outer_momentum, weight_decay, betas, decayed=decayed)
-    return replace(base, mixing=EagerMean(base.outer), outer=OuterSGD(), timing=Timing.OVERLAPPED)
+    mixing = EagerMean(base.outer, weights=weights)
+    return replace(base, mixing=mixing, outer=OuterSGD(), timing=Timing.OVERLAPPED)

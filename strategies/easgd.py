@@ -26,12 +26,15 @@ from typing import ClassVar, NamedTuple
 
 from torch import Tensor
 
-from fedlocal.slots import Guarantee, Mixing, Period, Rate, Round, Switches, Timing
-from fedlocal.slots.capabilities import Elementwise
+from fedlocal.slots import Guarantee, Period, Rate, Round, Switches, Timing
+from fedlocal.slots.capabilities import Elementwise, WeighsExamples
 from fedlocal.slots.inner import sgd
+from fedlocal.slots.mixing import Weights
+from fedlocal.slots.mixing.base import Weighted
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
+from fedlocal.vectors.trees import weighted_mean
 
 
 class LocalModel(NamedTuple):
@@ -58,11 +61,12 @@ class ElasticState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ElasticAveraging(Mixing, Elementwise):
+class ElasticAveraging(Weighted, WeighsExamples, Elementwise):
     """Elastic averaging, which pulls the clients' models and a center model toward each other.
 
     The models x^i of the K clients and the center z are updated simultaneously:
-    x^i <- (1 - alpha) x^i + alpha z, and z <- (1 - K alpha) z + alpha sum_i x^i.
+    x^i <- (1 - alpha) x^i + alpha z, and z <- (1 - K alpha) z + K alpha sum_i w_i x^i, where
+    the clients' weights w_i sum to 1.
     """
 
     alpha: float
@@ -71,6 +75,7 @@ class ElasticAveraging(Mixing, Elementwise):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless alpha is positive."""
+        super().__post_init__()
         check_number("alpha", self.alpha, "; 2 / (K + 2) mixes fastest", above=0)
 
     @property
@@ -106,7 +111,12 @@ class ElasticAveraging(Mixing, Elementwise):
     ) -> tuple[Tensor, ElasticState]:
         previous = state.own[clients]
         models = previous + self.alpha * (info.read - previous) + received
-        center = state.centre + self.alpha * (models - state.centre).sum(0)
+        if self.weights == "uniform":
+            pull = (models - state.centre).sum(0)
+        else:
+            cohort_weight = len(state.own) * info.fraction
+            pull = cohort_weight * weighted_mean(models - state.centre, info.weights)
+        center = state.centre + self.alpha * pull
         return state.centre - anchor, ElasticState(state.own.index_copy(0, clients, models), center)
 
 
@@ -118,6 +128,7 @@ def easgd(
     nesterov: bool = True,
     weight_decay: float = 0.0,
     timing: str = "barrier",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return elastic averaging SGD (EASGD), or EAMSGD if the clients use momentum.
 
@@ -134,10 +145,12 @@ def easgd(
         timing: "barrier" runs synchronous rounds. "overlapped" overlaps the messages with the local
             steps, which gives the same models in less simulated time. With "asynchronous", each
             client synchronizes as soon as it finishes its steps.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov and momentum != 0, weight_decay),
         period=period_of(period),
-        mixing=ElasticAveraging(alpha),
+        mixing=ElasticAveraging(alpha, weights=weights),
         timing=Timing(timing),
     )

@@ -28,6 +28,7 @@ from fedlocal.slots.compress.shifted import (
     strip_error_feedback,
 )
 from fedlocal.slots.inner import sgd
+from fedlocal.slots.mixing import Weights
 from fedlocal.slots.mixing.server_steps import ShiftedMean
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
@@ -40,6 +41,7 @@ def ef21(
     nesterov: bool = False,
     weight_decay: float = 0.0,
     first_message: FirstMessage = "compressed",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return EF21, which sends compressed gradient differences and takes one step per round.
 
@@ -56,8 +58,11 @@ def ef21(
         first_message: "compressed" compresses the first gradient like every later message. "whole"
             sends the first gradient uncompressed, so that the estimate starts as the exact
             gradient.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     shifted = WholeFirstUplink if is_first_uncompressed(first_message) else Shifted
     link = shifted(Contractive(strip_error_feedback(uplink)), 1.0)
     inner = sgd(lr, "keep", momentum, nesterov, weight_decay)
-    return Strategy(inner, ConstantPeriod(1), uplink=link, mixing=ShiftedMean(link))
+    mixing = ShiftedMean(link, weights=weights)
+    return Strategy(inner, ConstantPeriod(1), uplink=link, mixing=mixing)

@@ -28,6 +28,7 @@ from fedlocal.slots.compress.shifted import (
     is_first_uncompressed,
     strip_error_feedback,
 )
+from fedlocal.slots.mixing import Weights
 from fedlocal.slots.strategy import Strategy
 
 from .ef21 import ef21
@@ -41,6 +42,7 @@ def ef21_bc(
     nesterov: bool = False,
     weight_decay: float = 0.0,
     first_message: FirstMessage = "compressed",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return EF21-BC, which sends compressed gradient differences in both directions.
 
@@ -56,8 +58,10 @@ def ef21_bc(
         weight_decay: Weight decay of the clients' optimizer.
         first_message: "compressed" compresses the first gradient like every later message. "whole"
             sends the first gradient uncompressed in both directions, as the authors' code does.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     shifted = WholeFirstBroadcast if is_first_uncompressed(first_message) else ShiftedBroadcast
     link = shifted(Contractive(strip_error_feedback(downlink)), 1.0)
-    one_way = ef21(lr, uplink, momentum, nesterov, weight_decay, first_message)
+    one_way = ef21(lr, uplink, momentum, nesterov, weight_decay, first_message, weights)
     return replace(one_way, downlink=link)

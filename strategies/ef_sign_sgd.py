@@ -36,7 +36,7 @@ def ef_sign_sgd(
     buffers: Buffers = "keep",
     nesterov: bool = False,
     weight_decay: float = 0.0,
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return EF-signSGD, in which the clients upload scaled signs with error feedback.
 
@@ -50,7 +50,7 @@ def ef_sign_sgd(
             "reset" them to zero, or "average" them over the clients.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return qsparse_local_sgd(lr, period, uplink, momentum, buffers, nesterov, weight_decay, weights)

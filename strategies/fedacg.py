@@ -88,7 +88,7 @@ def fedacg(
     server_momentum: float = 0.85,
     mu: float = 0.002,
     epochs: float | None = None,
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -102,8 +102,8 @@ def fedacg(
         mu: Weight of the proximal term mu / 2 |local model - broadcast model|^2, at least 0.
         epochs: Number of local epochs per round, which overrides `period`. With None, the clients
             take `period` steps.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.

@@ -19,7 +19,7 @@ def fedadagrad(
     tau: float = 0.001,
     initial_accumulator: float | None = None,
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -36,8 +36,8 @@ def fedadagrad(
         tau: Positive term in the denominator that bounds the server's step, like Adam's epsilon.
         initial_accumulator: Initial value of the server's second moment. None means tau^2.
         epochs: Number of local epochs per round, which overrides `period` unless it is None.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD, which starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.

@@ -29,7 +29,7 @@ def fedavg(
     epochs: float | None = None,
     momentum: float = 0.0,
     weight_decay: float = 0.0,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     nesterov: bool = False,
 ) -> Strategy:
     """Return FedAvg: local SGD on the clients, and a weighted mean of their models on the server.
@@ -41,11 +41,11 @@ def fedavg(
             take `period` steps.
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         nesterov: Whether the clients use Nesterov momentum.
 
-    >>> fedavg(epochs=2).mixing
+    >>> fedavg(epochs=2).fill_weights().mixing
     WeightedMean(weights='examples')
     """
     return Strategy(

@@ -17,7 +17,7 @@ def fedavgm(
     server_lr: float = 1.0,
     beta1: float = 0.9,
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -32,8 +32,8 @@ def fedavgm(
         server_lr: Learning rate of the server.
         beta1: Momentum of the server, in [0, 1).
         epochs: Number of local epochs per round, which overrides `period` unless it is None.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD, which starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.

@@ -89,7 +89,7 @@ def fedcm(
     period: int | Period = 20,
     alpha: float = 0.1,
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -103,8 +103,8 @@ def fedcm(
             has the weight 1 - alpha. With 1, the method is FedAvg.
         epochs: Number of local epochs per round, which overrides `period`. With None, the clients
             take `period` steps.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero. It
             applies in addition to the server's direction.
         nesterov: Whether the clients use Nesterov momentum.

@@ -28,14 +28,16 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Correction, Guarantee, OuterOptimiser, Period, Rate, Round, View
-from fedlocal.slots.capabilities import Elementwise
+from fedlocal.slots.capabilities import Elementwise, HasWeightedForm, WeighsExamples
 from fedlocal.slots.compress.stable_rate import (
     HasInstabilities,
     Instability,
     adds_large_noise,
     delays_updates,
 )
+from fedlocal.slots.correction.chain import adapt_to_weights
 from fedlocal.slots.inner import sgd
+from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
@@ -59,15 +61,15 @@ class ServerState(NamedTuple):
     The shape [A, P] stands for A server models (usually one) of P parameters each.
 
     Attributes:
-        scaled_h: Negated sum of all client updates so far, divided by the total number of clients,
-            [A, P]. It is h / alpha in the paper.
+        scaled_h: Negated sum of all client updates so far, each times its client's share of all
+            weights, [A, P]. It is h / alpha in the paper.
     """
 
     scaled_h: Tensor
 
 
 @dataclass(frozen=True)
-class DynamicRegulariser(Correction, Elementwise):
+class DynamicRegulariser(Correction, HasWeightedForm, Elementwise):
     """A gradient correction that adds FedDyn's linear and proximal terms to the client's loss.
 
     A local step follows g - g_k + alpha (x - start), where g is the gradient at the local model x,
@@ -85,6 +87,9 @@ class DynamicRegulariser(Correction, Elementwise):
     def requires(self) -> frozenset[Guarantee]:
         """Also require equal weights: alpha * scaled_h must be the plain mean of the g_k."""
         return super().requires | {Guarantee.EQUAL_WEIGHTS}
+
+    def build_weighted_form(self) -> WeightedRegulariser:
+        return WeightedRegulariser(self.alpha)
 
     def init(self, x: Tensor) -> ClientState:
         return ClientState(torch.zeros_like(x))
@@ -105,12 +110,22 @@ class DynamicRegulariser(Correction, Elementwise):
 
 
 @dataclass(frozen=True)
+class WeightedRegulariser(DynamicRegulariser, WeighsExamples, Elementwise):
+    """FedDyn's correction for weighted clients: the server's h is the weighted mean of the g_k."""
+
+    @property
+    def requires(self) -> frozenset[Guarantee]:
+        """Require the guarantees of `DynamicRegulariser`, except for equal weights."""
+        return super().requires - {Guarantee.EQUAL_WEIGHTS}
+
+
+@dataclass(frozen=True)
 class CorrectedMean(OuterOptimiser, HasInstabilities, Elementwise):
     """FedDyn's server optimizer, which adds the accumulated past updates to the mean client model.
 
     The new global model is the mean of the participating clients' models plus a correction. The
     correction (-h / alpha in the paper) is the sum of all client updates so far, including this
-    round's, divided by the total number of clients.
+    round's, each times its client's share of all weights.
     """
 
     def list_instabilities(self) -> list[Instability]:
@@ -139,6 +154,7 @@ def feddyn(
     weight_decay: float = 0.0,
     momentum: float = 0.0,
     nesterov: bool = False,
+    weights: Weights | None = None,
 ) -> Strategy:
     """Return FedDyn, which corrects client drift with a dynamic regularizer in each local loss.
 
@@ -149,10 +165,13 @@ def feddyn(
         weight_decay: Weight decay of the clients' optimizer.
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),
-        correction=DynamicRegulariser(alpha),
+        correction=adapt_to_weights(DynamicRegulariser(alpha), weights),
         period=period_of(period),
+        mixing=WeightedMean(weights),
         outer=CorrectedMean(),
     )

@@ -92,7 +92,7 @@ def fedlesam(
     period: int | Period = 20,
     rho: float = 0.05,
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -108,8 +108,8 @@ def fedlesam(
         rho: Radius of the perturbation, at least 0. With 0, the method is FedAvg.
         epochs: Number of local epochs per round, which overrides `period`. With None, the clients
             take `period` steps.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients. It is an L2 term of the loss, so its gradient is

@@ -85,7 +85,7 @@ class GradientsAtStart(Correction, ReadsSums):
 def fedlin(
     lr: float | Rate = 0.1,
     period: int | Period = 20,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -98,8 +98,8 @@ def fedlin(
     Args:
         lr: Learning rate of the clients. It may be a schedule.
         period: Number of local steps per round, or a schedule of them.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.

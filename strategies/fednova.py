@@ -135,7 +135,7 @@ def fednova(
     mu: float = 0.0,
     server_momentum: float = 0.0,
     weight_decay: float = 0.0,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     nesterov: bool = False,
     form: Literal["paper", "flower"] = "paper",
 ) -> Strategy:
@@ -150,8 +150,8 @@ def fednova(
         mu: Weight of the proximal term in the clients' loss, as in FedProx; 0 disables it.
         server_momentum: Momentum of the server, in [0, 1).
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         nesterov: Whether the clients use Nesterov momentum.
         form: The server's step. "paper" multiplies the mean normalized update by the mean amount of
             local work. "flower" scales the weights of the updates so that they sum to 1.

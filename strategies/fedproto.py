@@ -28,9 +28,10 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Guarantee, Mixing, Period, Rate, Round
+from fedlocal.slots import Guarantee, Period, Rate, Round
 from fedlocal.slots.inner import sgd
-from fedlocal.slots.mixing import ClassMeans, WeightedMean, Weights
+from fedlocal.slots.mixing import ClassMeans, Weights
+from fedlocal.slots.mixing.base import Weighted
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
@@ -38,7 +39,7 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 
 @dataclass(frozen=True)
-class MeanOfClasses(Mixing):
+class MeanOfClasses(Weighted):
     """Average each class's prototype (mean features) over the clients that saw the class.
 
     Attributes:
@@ -51,7 +52,6 @@ class MeanOfClasses(Mixing):
 
     ld: float = 1.0
     layer: str | None = None
-    weights: Weights = "uniform"
     shape: tuple[int, ...] = ()
     suits_clients: ClassVar[bool] = True
     keeps_buffers: ClassVar[bool] = True
@@ -59,7 +59,7 @@ class MeanOfClasses(Mixing):
     def __post_init__(self) -> None:
         """Raise ValueError for a negative ld or unknown weights."""
         check_number("ld", self.ld, "; 0 is local training", least=0)
-        if self.weights not in ("uniform", "examples"):
+        if self.weights not in (None, "uniform", "examples"):
             raise ValueError(
                 f"FedProto's weights must be uniform or examples, got {self.weights!r}"
             )
@@ -77,9 +77,6 @@ class MeanOfClasses(Mixing):
     def bind(self, spec: ParamSpec) -> MeanOfClasses:
         return replace(self, shape=spec.shapes[0])
 
-    def weigh(self, counts: Tensor, steps: Tensor) -> Tensor:
-        return WeightedMean(self.weights).weigh(counts, steps)
-
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
@@ -87,7 +84,7 @@ class MeanOfClasses(Mixing):
         seen = counts > 0
         means = sums / torch.where(seen, counts, 1.0)
         shares = seen.to(counts.dtype)
-        if self.weights == "examples":
+        if self.weights != "uniform":
             # A client's mini-batches give its class proportions, but not its dataset size.
             weight_per_example = info.weights.view(-1, 1, 1) / counts.sum(1, keepdim=True)
             shares = counts * weight_per_example
@@ -104,7 +101,7 @@ def fedproto(
     period: int | Period = 10,
     ld: float = 1.0,
     layer: str | None = None,
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
     epochs: float | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
@@ -120,7 +117,7 @@ def fedproto(
         layer: Name of the layer whose output is used as the features. None means the input of the
             last layer.
         weights: Weights of the clients in the prototype of a class: "uniform" over the clients that
-            have the class, or "examples" by their numbers of examples of the class.
+            have the class, or "examples" (also None) by their numbers of examples of the class.
         epochs: Number of local epochs per round, which overrides `period`. With None, the clients
             take `period` steps.
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
@@ -130,5 +127,5 @@ def fedproto(
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),
         period=period_of(period, epochs),
-        mixing=MeanOfClasses(ld, layer, weights),
+        mixing=MeanOfClasses(ld, layer, weights=weights),
     )

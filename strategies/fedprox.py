@@ -27,7 +27,7 @@ def fedprox(
     period: int | Period = 20,
     mu: float = 0.1,
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -41,8 +41,8 @@ def fedprox(
             the method is FedAvg. The paper tries 0.001 to 1.
         epochs: Number of local epochs per round, which overrides `period`. With None, the clients
             take `period` steps.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.

@@ -28,7 +28,7 @@ def fedsam(
     period: int | Period = 20,
     rho: float = 0.05,
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -43,8 +43,8 @@ def fedsam(
         period: Number of local steps per round, or a schedule of them.
         rho: Radius of the SAM perturbation, >= 0. The papers try 0.01 to 0.5, and 0 gives FedAvg.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients, applied as an L2 term of the loss.

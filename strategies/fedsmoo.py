@@ -25,9 +25,11 @@ from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round, View
 from fedlocal.slots.correction import Chain, SharpnessAware, with_decay
+from fedlocal.slots.correction.chain import adapt_to_weights
 from fedlocal.slots.correction.regularizers import compute_perturbed_gradient, normalize_vector
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.base import add_weight_decay
+from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import weighted_mean
@@ -123,6 +125,7 @@ def fedsmoo(
     nesterov: bool = False,
     weight_decay: float = 0.0,
     decay_in_sam: bool = True,
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build FedSMOO: FedDyn with sharpness-aware (SAM) steps that are aligned across clients.
 
@@ -136,9 +139,11 @@ def fedsmoo(
         weight_decay: Weight decay of the clients, applied as an L2 term of the loss.
         decay_in_sam: Whether both gradients of a SAM step include the weight decay. With False, the
             decay of the unperturbed model is added afterwards, as in the authors' code.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     sam = JointlySharpnessAware(rho)
-    regularizer = DynamicRegulariser(alpha)
+    regularizer = adapt_to_weights(DynamicRegulariser(alpha), weights)
     if decay_in_sam:
         correction = with_decay(weight_decay, sam, regularizer)
     else:
@@ -147,5 +152,6 @@ def fedsmoo(
         inner=sgd(lr, "reset", momentum, nesterov),
         correction=correction,
         period=period_of(period),
+        mixing=WeightedMean(weights),
         outer=CorrectedMean(),
     )

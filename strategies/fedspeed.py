@@ -22,7 +22,9 @@ from torch import Tensor
 
 from fedlocal.slots import Period, Rate, View
 from fedlocal.slots.correction import SharpnessAware, with_decay
+from fedlocal.slots.correction.chain import adapt_to_weights
 from fedlocal.slots.inner import sgd
+from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
@@ -64,6 +66,7 @@ def fedspeed(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build FedSpeed: sharpness-aware (SAM) local steps with FedDyn's corrected proximal term.
 
@@ -77,12 +80,15 @@ def fedspeed(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients, applied as an L2 term of the loss.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     sam = PartlySharpnessAware(rho, share)
-    regularizer = DynamicRegulariser(alpha)
+    regularizer = adapt_to_weights(DynamicRegulariser(alpha), weights)
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov),
         correction=with_decay(weight_decay, sam, regularizer),
         period=period_of(period),
+        mixing=WeightedMean(weights),
         outer=CorrectedMean(),
     )

@@ -22,8 +22,11 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.cohorts.client_table import ClientTable
-from fedlocal.slots import Guarantee, Mixing, Period, Rate, Round
+from fedlocal.slots import Guarantee, Period, Rate, Round
+from fedlocal.slots.capabilities import WeighsExamples
 from fedlocal.slots.inner import sgd
+from fedlocal.slots.mixing import Weights
+from fedlocal.slots.mixing.base import Weighted
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
@@ -43,7 +46,7 @@ class LastUpdates(NamedTuple):
 
 
 @dataclass(frozen=True)
-class RememberedMean(Mixing):
+class RememberedMean(Weighted, WeighsExamples):
     """An aggregation rule that averages the latest update of every client, even of absent clients.
 
     The server stores these updates, and rescales them to the current learning rate.
@@ -59,7 +62,7 @@ class RememberedMean(Mixing):
     @property
     def breaks(self) -> frozenset[Guarantee]:
         """Break `PLAIN_MEAN`: the aggregate is not the plain mean of the updates."""
-        return frozenset({Guarantee.PLAIN_MEAN})
+        return super().breaks - {Guarantee.AVERAGING_SERVER}
 
     def init(self, x: Tensor, num_clients: int) -> LastUpdates:
         zeros = torch.zeros_like(x)
@@ -79,7 +82,10 @@ class RememberedMean(Mixing):
         # Steps at learning rate 0 reveal no gradient.
         latest = torch.where(info.lr > 0, received / info.lr, last)
         differences = latest - last
-        mean = state.mean + differences.sum(0) / count
+        if self.weights == "uniform":
+            mean = state.mean + differences.sum(0) / count
+        else:
+            mean = state.mean + info.fraction * weighted_mean(differences, info.weights)
         # The server multiplies the update by `scale`, which must affect only the cohort's term.
         direction = (state.mean if self.unbiased else mean) / info.scale
         if self.unbiased:
@@ -95,6 +101,7 @@ def fedvarp(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build FedVARP: FedAvg with server-side variance reduction for partial participation.
 
@@ -104,15 +111,17 @@ def fedvarp(
         lr: Learning rate of the clients, or a schedule of it.
         period: Number of local steps per round, or a schedule of them.
         server_lr: Learning rate of the server, > 0. With 1 and full participation, the method is
-            FedAvg with uniform weights.
+            FedAvg.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),
         period=period_of(period, epochs),
-        mixing=RememberedMean(unbiased=True),
+        mixing=RememberedMean(unbiased=True, weights=weights),
         outer=OuterSGD(server_lr),
     )

@@ -58,7 +58,7 @@ def fine_tuned(
     tuning_steps: int = 10,
     own_lr: float | None = None,
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -75,8 +75,8 @@ def fine_tuned(
         own_lr: Constant learning rate of the fine-tuning steps, which otherwise use the optimizer
             of the local steps. None uses `lr`.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.

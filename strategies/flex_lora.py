@@ -109,7 +109,7 @@ def flex_lora(
     period: int | Period = 20,
     optimiser: Optimiser = "sgd",
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -123,8 +123,8 @@ def flex_lora(
         period: Number of local steps per round, or a schedule of them.
         optimiser: The clients' optimizer, `"sgd"` or `"adamw"`. Its state is reset in every round.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD. Must be 0 with AdamW.
         nesterov: Whether the clients' SGD uses Nesterov momentum. Must be False with AdamW.
         weight_decay: Weight decay of the clients' optimizer.

@@ -156,7 +156,7 @@ def ifca(
     spread: float | None = None,
     seed: int = 0,
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -174,8 +174,8 @@ def ifca(
             parameter. None forms the models by clustering the updates of the first round.
         seed: Seed of the random initialization. It has no effect if `spread` is None.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.

@@ -61,7 +61,7 @@ def local_adam(
     eps: float = 1e-4,
     weight_decay: float = 0.0,
     decayed: DecayedParameters = "all",
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     bias_correction: bool = True,
@@ -76,8 +76,8 @@ def local_adam(
         weight_decay: Decoupled weight decay, as in AdamW.
         decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
             biases and normalization gains.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Must be 0. The clients' momentum is the first of `betas`.
         nesterov: Must be False: the clients use Adam.
         bias_correction: Whether to use Adam's bias correction, as PyTorch does. False uses the

@@ -29,7 +29,7 @@ def local_sgd(
     nesterov: bool = False,
     weight_decay: float = 0.0,
     buffers: Buffers = "keep",
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
     average_shift: float | None = None,
 ) -> Strategy:
     """Build local SGD: clients take several SGD steps, and then their models are averaged.
@@ -42,8 +42,8 @@ def local_sgd(
         weight_decay: Weight decay of the clients' optimizer.
         buffers: What happens to the momentum buffers at a synchronization: `"keep"` leaves them on
             each client, `"reset"` sets them to zero, and `"average"` averages them with the models.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         average_shift: Shift a >= 0, in local steps. If it is given, the evaluated model is the
             average of all local iterates, where step t has the weight (a + t)^2. This requires
             `weights="uniform"`. None evaluates the last iterate.
@@ -51,7 +51,7 @@ def local_sgd(
     >>> local_sgd(lr=0.05, period=10).period
     ConstantPeriod(period=10)
     """
-    if average_shift is not None and weights != "uniform":
+    if average_shift is not None and weights not in (None, "uniform"):
         raise ValueError(
             f"average_shift needs equal weights, got weights={weights!r}; use weights=uniform"
         )

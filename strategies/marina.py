@@ -43,6 +43,7 @@ from fedlocal.slots.compress.shifted import (
 )
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import reject_unsupported_options
+from fedlocal.slots.mixing import Weights
 from fedlocal.slots.mixing.server_steps import ShiftedMean
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
@@ -164,6 +165,7 @@ def marina(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build MARINA: clients send compressed gradient differences, and sometimes full gradients.
 
@@ -178,6 +180,8 @@ def marina(
         momentum: Must be 0: the method has no momentum.
         nesterov: Must be False: the method does not support Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     reject_unsupported_options(
         "marina", "diana supports momentum", momentum=momentum, nesterov=nesterov
@@ -189,5 +193,5 @@ def marina(
         period=ConstantPeriod(1),
         correction=GradientChange(probability, link.compressor),
         uplink=link,
-        mixing=ShiftedMean(link),
+        mixing=ShiftedMean(link, weights=weights),
     )

@@ -21,6 +21,7 @@ Differences from the paper:
 
 from fedlocal.slots import Period, Rate
 from fedlocal.slots.inner import sgd
+from fedlocal.slots.mixing import Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 
@@ -34,6 +35,7 @@ def mifa(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build MIFA: the server averages the latest update of every client, available or not.
 
@@ -44,9 +46,11 @@ def mifa(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),
         period=period_of(period, epochs),
-        mixing=RememberedMean(unbiased=False),
+        mixing=RememberedMean(unbiased=False, weights=weights),
     )

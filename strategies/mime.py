@@ -147,7 +147,7 @@ def mime(
     momentum: float = 0.9,
     lite: bool = False,
     server_lr: float = 1.0,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
@@ -162,8 +162,8 @@ def mime(
             exchange per round and one gradient per step; Mime needs two of each.
         server_lr: Learning rate of the server, which scales the mean client update. 1 applies the
             mean update unchanged.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         nesterov: Must be False: the method does not support Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """

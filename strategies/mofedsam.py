@@ -29,7 +29,7 @@ def mofedsam(
     rho: float = 0.05,
     alpha: float = 0.1,
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -43,8 +43,8 @@ def mofedsam(
         alpha: Weight of the SAM gradient in a local step, in (0, 1]. The direction of the server's
             last step has the weight 1 - `alpha`. 1 gives FedSAM.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD, in addition to the server's direction.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients, applied as an L2 term of the loss.

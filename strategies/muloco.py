@@ -53,7 +53,7 @@ def muloco(
     weight_decay: float = 0.1,
     betas: tuple[float, float] = (0.9, 0.95),
     buffers: Buffers = "keep",
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
     decayed: DecayedParameters = "all",
 ) -> Strategy:
     """Build MuLoCo: DiLoCo with Muon on the clients and quantized updates with error feedback.
@@ -81,8 +81,8 @@ def muloco(
         buffers: What happens to the optimizer's moments at a synchronization: `"keep"` leaves them
             on each client, `"reset"` sets them to zero, and `"average"` averages them with the
             models.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
             biases and normalization gains.
     """

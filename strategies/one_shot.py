@@ -22,7 +22,7 @@ def one_shot(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build one-shot averaging: a single round of local SGD, followed by one aggregation.
 
@@ -34,8 +34,8 @@ def one_shot(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     base = local_sgd(lr, period, momentum, nesterov, weight_decay, "keep", weights)
     return replace(base, rounds=1)

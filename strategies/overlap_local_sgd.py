@@ -35,12 +35,14 @@ from fedlocal.slots import Compressor, Period, Rate, Round, SendsStartModel, Swi
 from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner.sgd import check_momentum, sgd
-from fedlocal.slots.mixing import OwnModels
+from fedlocal.slots.mixing import OwnModels, Weights
+from fedlocal.slots.mixing.base import Weighted
 from fedlocal.slots.mixing.gossip import build_gossip_compressor
 from fedlocal.slots.outer.base import RoundMomentum
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
+from fedlocal.vectors.trees import weighted_mean
 
 
 class ModelAndPublicCopy(NamedTuple):
@@ -70,7 +72,7 @@ class AnchorState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class LateAnchor(OwnModels, SendsStartModel, Elementwise):
+class LateAnchor(Weighted, OwnModels, SendsStartModel, Elementwise):
     """Delayed averaging that pulls each client toward a global model that is one round old.
 
     The model of client i becomes x_i <- (1 - alpha) x_i + alpha z. The global (anchor) model z
@@ -84,6 +86,7 @@ class LateAnchor(OwnModels, SendsStartModel, Elementwise):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless 0 <= alpha <= 1 and 0 <= momentum < 1."""
+        super().__post_init__()
         check_momentum("momentum (of the anchor)", self.momentum)
         check_number("alpha", self.alpha)
         if not 0 <= self.alpha <= 1:
@@ -111,7 +114,11 @@ class LateAnchor(OwnModels, SendsStartModel, Elementwise):
         self, state: AnchorState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, AnchorState]:
         public_copies = state.public_copies.index_add(0, clients, received)
-        velocity = self.momentum * state.velocity + (public_copies.mean(0) - anchor[0])
+        if self.weights == "uniform":
+            mean = public_copies.mean(0)
+        else:
+            mean = weighted_mean(public_copies[clients], info.weights)
+        velocity = self.momentum * state.velocity + (mean - anchor[0])
         return velocity.unsqueeze(0), AnchorState(public_copies, velocity)
 
 
@@ -124,6 +131,7 @@ def overlap_local_sgd(
     nesterov: bool = True,
     weight_decay: float = 0.0,
     uplink: Compressor = Identity(),
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build Overlap Local-SGD: local SGD whose communication overlaps with computation.
 
@@ -140,11 +148,13 @@ def overlap_local_sgd(
             0.
         weight_decay: Weight decay of the clients' optimizer.
         uplink: Compressor of the clients' messages. It must not have error feedback.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, "keep", local_momentum, nesterov and local_momentum != 0, weight_decay),
         period=period_of(period),
         uplink=build_gossip_compressor(uplink),
-        mixing=LateAnchor(alpha, momentum),
+        mixing=LateAnchor(alpha, momentum, weights=weights),
         timing=Timing.OVERLAPPED,
     )

@@ -87,7 +87,7 @@ def per_fedavg(
     tuning_steps: int = 1,
     delta: float = 1e-3,
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -109,8 +109,8 @@ def per_fedavg(
         delta: Size of the finite difference, > 0: the two gradients are taken at plus and minus
             `delta` times the look-ahead gradient. Only `form="difference"` uses it.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients, applied as an L2 term of the loss.

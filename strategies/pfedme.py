@@ -96,7 +96,7 @@ def pfedme(
     own_lr: float | None = None,
     server_lr: float = 1.0,
     epochs: float | None = None,
-    weights: Weights = "examples",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
@@ -114,8 +114,8 @@ def pfedme(
         server_lr: Learning rate of the server, which scales the mean client update. 1 applies the
             mean update unchanged.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Momentum of the clients' steps on the global model.
         nesterov: Whether the clients' steps on the global model use Nesterov momentum.
         weight_decay: Weight decay of the personalized models.

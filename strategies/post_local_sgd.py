@@ -30,7 +30,7 @@ def post_local_sgd(
     nesterov: bool = False,
     weight_decay: float = 0.0,
     buffers: Buffers = "keep",
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build post-local SGD: mini-batch SGD in a first phase, and local SGD afterward.
 
@@ -43,8 +43,8 @@ def post_local_sgd(
         weight_decay: Weight decay of the clients' optimizer.
         buffers: What happens to the momentum buffers at a synchronization: `"keep"` leaves them on
             each client, `"reset"` sets them to zero, and `"average"` averages them with the models.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, buffers, momentum, nesterov, weight_decay),

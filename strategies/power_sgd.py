@@ -38,7 +38,7 @@ def power_sgd(
     momentum: float = 0.9,
     weight_decay: float = 0.0,
     nesterov: bool = True,
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build PowerSGD: low-rank compression of updates, with error feedback and server momentum.
 
@@ -50,8 +50,8 @@ def power_sgd(
         momentum: Momentum of the server's optimizer. The clients have no momentum.
         weight_decay: Weight decay of the clients' optimizer.
         nesterov: Whether the server uses Nesterov momentum.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=SGD(lr, weight_decay=weight_decay),

@@ -27,7 +27,7 @@ def qsparse_local_sgd(
     buffers: Buffers = "keep",
     nesterov: bool = False,
     weight_decay: float = 0.0,
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build Qsparse-local-SGD: local SGD with sparsified, quantized updates and error feedback.
 
@@ -41,8 +41,8 @@ def qsparse_local_sgd(
             each client, `"reset"` sets them to zero, and `"average"` averages them with the models.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     return Strategy(
         inner=sgd(lr, buffers, momentum, nesterov, weight_decay),

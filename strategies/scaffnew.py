@@ -106,7 +106,7 @@ def scaffnew(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build Scaffnew (ProxSkip): local steps with control variates and rounds of random length.
 
@@ -119,8 +119,8 @@ def scaffnew(
         momentum: Must be 0: the method has no momentum.
         nesterov: Must be False: the method does not support Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     reject_unsupported_options(
         "scaffnew", "vrl_sgd supports momentum", momentum=momentum, nesterov=nesterov

@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Compressor, Correction, Guarantee, Period, Rate, ReadsSums, Round, View
+from fedlocal.slots.capabilities import HasWeightedForm, WeighsExamples
 from fedlocal.slots.compress import QSGD
 from fedlocal.slots.compress.shifted import (
     ShiftState,
@@ -31,12 +32,14 @@ from fedlocal.slots.compress.shifted import (
     UplinkControl,
     unwrap_and_require_unbiased,
 )
+from fedlocal.slots.correction.chain import adapt_to_weights
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import reject_unsupported_options
+from fedlocal.slots.mixing import Weights
 from fedlocal.slots.mixing.server_steps import ShiftedMean
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.trees import Tree, weighted_mean
 
 
 @dataclass(frozen=True)
@@ -69,7 +72,7 @@ class Increments(Steered):
 
 
 @dataclass(frozen=True)
-class SentVariates(Correction, ReadsSums):
+class SentVariates(Correction, HasWeightedForm, ReadsSums):
     """SCAFFOLD's gradient correction, with control variates updated from the decoded messages.
 
     A local step follows g - c_i + c, where g is the gradient, c_i is the client's control variate,
@@ -103,6 +106,22 @@ class SentVariates(Correction, ReadsSums):
     ) -> UplinkControl:
         return UplinkControl(control.value - info.fraction * received.mean(0))
 
+    def build_weighted_form(self) -> WeightedSentVariates:
+        return WeightedSentVariates()
+
+
+@dataclass(frozen=True)
+class WeightedSentVariates(SentVariates, WeighsExamples, ReadsSums):
+    """SCALLION's correction for weighted clients: c is the weighted mean of the c_i."""
+
+    def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        return (info.weights,)
+
+    def combine(
+        self, control: UplinkControl, reports: Tree, received: Tensor, info: Round
+    ) -> UplinkControl:
+        return UplinkControl(control.value - info.fraction * weighted_mean(received, info.weights))
+
 
 def scallion(
     lr: float | Rate = 0.1,
@@ -113,6 +132,7 @@ def scallion(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build SCALLION: SCAFFOLD whose clients send only compressed control-variate changes.
 
@@ -126,6 +146,8 @@ def scallion(
         momentum: Must be 0: the method has no momentum.
         nesterov: Must be False: the method does not support Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     reject_unsupported_options(
         "scallion", "scaffold supports momentum", momentum=momentum, nesterov=nesterov
@@ -134,7 +156,7 @@ def scallion(
     return Strategy(
         inner=sgd(lr, "reset", weight_decay=weight_decay),
         period=period_of(period),
-        correction=SentVariates(),
+        correction=adapt_to_weights(SentVariates(), weights),
         uplink=link,
-        mixing=ShiftedMean(link, server_lr),
+        mixing=ShiftedMean(link, server_lr, weights=weights),
     )

@@ -46,7 +46,7 @@ def sparse_loco(
     weight_decay: float = 0.1,
     betas: tuple[float, float] = (0.9, 0.95),
     buffers: Buffers = "keep",
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     decayed: DecayedParameters = "all",
@@ -68,8 +68,8 @@ def sparse_loco(
         betas: Decay rates of AdamW's first and second moments, each in [0, 1).
         buffers: What happens to AdamW's moments at a synchronization: `"keep"` leaves them on each
             client, `"reset"` sets them to zero, and `"average"` averages them with the models.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Must be 0. The clients' momentum is the first of `betas`, and `error_decay` acts
             as the server's momentum.
         nesterov: Must be False: the clients use AdamW.

@@ -22,6 +22,7 @@ from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.compress.masked import RandomMask
 from fedlocal.slots.inner.adamw import DecayedParameters
 from fedlocal.slots.inner.sgd import reject_unsupported_options
+from fedlocal.slots.mixing import Weights
 from fedlocal.slots.mixing.partial import PartialMean, restrict_to_mask
 from fedlocal.slots.strategy import Strategy
 
@@ -39,6 +40,7 @@ def sparta(
     decayed: DecayedParameters = "all",
     uplink: Compressor = Identity(),
     downlink: Compressor = Identity(),
+    weights: Weights | None = None,
 ) -> Strategy:
     """Build SPARTA: clients train with AdamW and average a random subset of their parameters.
 
@@ -54,10 +56,12 @@ def sparta(
             biases and normalization gains.
         uplink: Compressor of the clients' messages, applied to the selected parameters.
         downlink: Compressor of the server's broadcast, applied to the selected parameters.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
     """
     reject_unsupported_options(
         "sparta", "AdamW's momentum is the first of betas", momentum=momentum, nesterov=nesterov
     )
     base = diloco(lr, period, 1.0, 0.0, weight_decay, betas, decayed=decayed)
-    mixing = PartialMean(mask=RandomMask(ratio), evaluates_anchor=False)
+    mixing = PartialMean(weights, mask=RandomMask(ratio), evaluates_anchor=False)
     return restrict_to_mask(replace(base, uplink=uplink, downlink=downlink), mixing)

@@ -43,7 +43,7 @@ def streaming_diloco(
     outer_momentum: float = 0.9,
     weight_decay: float = 0.1,
     betas: tuple[float, float] = (0.9, 0.95),
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
     momentum: float = 0.0,
     nesterov: bool = False,
     decayed: DecayedParameters = "all",
@@ -71,8 +71,8 @@ def streaming_diloco(
         outer_momentum: Nesterov momentum of the server's (outer) optimizer.
         weight_decay: Decoupled weight decay of the clients' AdamW.
         betas: Decay rates of AdamW's first and second moments, each in [0, 1).
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         momentum: Must be 0. The clients' momentum is the first of `betas`, and the server's
             momentum is `outer_momentum`.
         nesterov: Must be False: the clients use AdamW.

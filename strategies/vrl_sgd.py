@@ -117,7 +117,7 @@ def vrl_sgd(
     nesterov: bool = False,
     weight_decay: float = 0.0,
     buffers: Buffers = "reset",
-    weights: Weights = "uniform",
+    weights: Weights | None = None,
     drift_rate: float | None = None,
     uplink: Compressor = Identity(),
     downlink: Compressor = Identity(),
@@ -135,8 +135,8 @@ def vrl_sgd(
         buffers: What happens to the momentum buffers at a synchronization: `"reset"` sets them to
             zero, and `"average"` averages them with the models. `"keep"` is rejected if there is
             momentum.
-        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
-            numbers of training examples, and "batch_size" by their batch sizes.
+        weights: Aggregation weights: "examples", "uniform" or "batch_size". None weights the
+            clients by their examples, unless a setting needs equal weights.
         drift_rate: Factor on the update of the drift, in (0, 1]; 1 is the paper's rule. None
             chooses a rate that is stable behind the run's uplink.
         uplink: Compressor of the clients' updates. No error feedback is added.

@@ -17,6 +17,7 @@ evaluate: {every: "${ceil_div:10,${H}}"}
 goal: {metric: train_loss, target: 0.3, stop: false}
 clock: {latency_seconds: 0.02, seconds_per_step: 0.01, bandwidth_bytes: .inf}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

@@ -12,6 +12,7 @@ batch_order: round
 goal: {metric: train_loss, target: 0.1}
 evaluate: {every: "${ceil_div:16,${H}}"}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

@@ -18,6 +18,7 @@ mixing: {f: 5}
 attack: {share: 0.2}
 evaluate: {every: 20}
 checkpoint: {every: 1000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

@@ -22,6 +22,7 @@ partition: {dishonest: 5, copies: 1}
 mixing: {f: 5}
 attack: {clients: [20, 21, 22, 23, 24]}
 evaluate: {every: 30, train_examples: 1000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

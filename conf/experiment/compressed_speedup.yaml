@@ -15,6 +15,7 @@ lr: ${mul:${mul:0.002,${K}},${add:1,${mul:-1,${strategy.momentum}}}}
 batch_size: 1
 batch_order: replacement
 model: {l2: 0.1}
+strategy: {weights: uniform}
 per_strategy:
   double_compression:
     uplink: {compressor: {ratio: 0.1}}

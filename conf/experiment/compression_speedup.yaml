@@ -12,6 +12,7 @@ batch_size: 1
 batch_order: round
 H: 8
 steps: 3200
+strategy: {weights: uniform}
 per_strategy:
   double_compression:
     uplink: {compressor: {ratio: 0.1}}

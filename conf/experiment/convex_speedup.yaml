@@ -18,7 +18,7 @@ dtype: float64
 model: {l2: 0.1}
 # The shift is 16 times the condition number.
 rate: {strong_convexity: "${model.l2}", shift: 2538}
-strategy: {average_shift: "${rate.shift}"}
+strategy: {average_shift: "${rate.shift}", weights: uniform}
 evaluate: {every: "${rounds}"}
 checkpoint: {every: 100000}
 hydra:

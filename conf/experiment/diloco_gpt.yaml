@@ -16,7 +16,7 @@ clip_norm: 1
 rate: {steps: 50}
 dataset: {context: 32, validation_fraction: 0.01, test_windows: 512}
 model: {layers: 2, heads: 2, width: 48}
-strategy: {decayed: matrices}
+strategy: {decayed: matrices, weights: uniform}
 clock: {seconds_per_step: [0.01, 0.01, 0.01, 0.02]}
 evaluate: {every: "${ceil_div:${rounds},10}", train_examples: 64}
 checkpoint: {every: "${rounds}", keep: false}

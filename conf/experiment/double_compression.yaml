@@ -7,6 +7,7 @@ H: 5
 lr: 0.1
 steps: 2000
 batch_order: round
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

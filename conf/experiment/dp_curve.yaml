@@ -16,6 +16,7 @@ rounds: 40
 privacy: {clip: 0.5, delta: 1.0e-3, seed: '${seed}'}
 evaluate: {every: 10}
 checkpoint: {every: 1000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

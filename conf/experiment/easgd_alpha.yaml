@@ -12,6 +12,7 @@ H: 10
 steps: 1000
 batch_order: round
 diagnostics: [consensus_distance]
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

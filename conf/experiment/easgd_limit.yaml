@@ -12,6 +12,7 @@ steps: 400
 batch_order: round
 evaluate: {every: "${rounds}"}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

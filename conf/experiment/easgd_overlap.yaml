@@ -15,6 +15,7 @@ clock: {seconds_per_step: 0.08, bandwidth_bytes: .inf}
 goal: {metric: train_loss, target: 0.1}
 evaluate: {every: 2, batch_size: 2000}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

@@ -15,6 +15,7 @@ steps: 2000
 batch_order: round
 downlink: {error_feedback: "${uplink.error_feedback}"}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

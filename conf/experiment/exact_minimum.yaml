@@ -26,6 +26,9 @@ extensions:
       heterogeneity: ${dataset.heterogeneity}
       condition: ${dataset.condition}
       seed: ${dataset.seed}
+strategy: {weights: uniform}
+per_strategy:
+  fedavg: {strategy.weights: examples}
 hydra:
   sweeper:
     params:

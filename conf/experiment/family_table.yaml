@@ -13,6 +13,12 @@ dataset: {validation_fraction: 0.2}
 evaluate: {every: 5}
 goal: {target: 0.9, stop: false}
 checkpoint: {every: 1000}
+strategy: {weights: uniform}
+per_strategy:
+  fedprox: {strategy.weights: examples}
+  fednova: {strategy.weights: examples}
+  mime: {strategy.weights: examples}
+  fedopt: {strategy.weights: examples}
 hydra:
   launcher: {jobs_at_once: 45}   # all jobs of one method
   sweeper:

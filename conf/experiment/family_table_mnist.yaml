@@ -14,6 +14,11 @@ model: {hidden: [32]}
 dataset: {validation_fraction: 0.05}
 evaluate: {every: 20, train_examples: 1000}
 checkpoint: {every: 1000}
+strategy: {weights: uniform}
+per_strategy:
+  fedprox: {strategy.weights: examples}
+  fednova: {strategy.weights: examples}
+  fedopt: {strategy.weights: examples}
 hydra:
   launcher: {jobs_at_once: 30}   # all jobs of one method
   sweeper:

@@ -27,7 +27,7 @@ period: {epochs: 5}
 rate: {factor: 0.998}
 # The padding is black, which is -mean / std.
 augment: {rotation: 10, fill: [-1.9895, -1.9803, -1.7068]}
-strategy: {weight_decay: 0.001}
+strategy: {weight_decay: 0.001, weights: examples}
 evaluate: {every: 1, train_examples: 1000}
 
 published:

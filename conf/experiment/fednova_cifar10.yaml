@@ -22,7 +22,7 @@ partition: {alpha: 0.1, self_balancing: true, seed: 2020}
 period: {epochs: 2}
 # The padding is black, which is -mean / std.
 augment: {fill: [-2.4291, -2.4183, -2.2214]}
-strategy: {weight_decay: 1.0e-4}
+strategy: {weight_decay: 1.0e-4, weights: examples}
 evaluate: {every: 1, train_examples: 1000}
 per_strategy:
   fednova: {strategy.form: flower}

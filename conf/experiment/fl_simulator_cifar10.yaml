@@ -27,10 +27,11 @@ partition: {alpha: 6}
 augment: {crop_probability: 0.5}
 period: {epochs: 5}
 rate: {factor: 0.998}
-strategy: {weight_decay: 0.001}
+strategy: {weight_decay: 0.001, weights: uniform}
 evaluate: {every: 1, train_examples: 1000}
 per_strategy:
-  fedadam: {strategy: {server_lr: 0.1, tau: 0.01, initial_accumulator: 0}}
+  fedavg: {strategy.weights: examples}
+  fedadam: {strategy: {server_lr: 0.1, tau: 0.01, initial_accumulator: 0, weights: examples}}
   feddyn: {strategy.alpha: 0.1, rate.factor: 0.9995}
   fedsmoo: {strategy: {alpha: 0.1, rho: 0.1, decay_in_sam: false}}
 

@@ -16,6 +16,7 @@ model: {l2: 0.03}
 goal: {metric: train_loss, target: 0.3}
 evaluate: {every: "${ceil_div:10,${H}}"}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   launcher: {jobs_at_once: 180}
   sweeper:

@@ -21,6 +21,7 @@ model: {hidden: [200, 200]}
 evaluate: {every: 1, train_examples: 500}
 goal: {target: 0.97}
 
+strategy: {weights: examples}
 published:
   recipe: mcmahan_mnist
   examples: [60000, 1, 28, 28]

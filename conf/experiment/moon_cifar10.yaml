@@ -20,7 +20,7 @@ model: {projection: 256}
 partition: {alpha: 0.5, self_balancing: true}
 period: {epochs: 10}
 augment: {padding_mode: reflect}
-strategy: {momentum: 0.9, weight_decay: 1.0e-5}
+strategy: {momentum: 0.9, weight_decay: 1.0e-5, weights: examples}
 evaluate: {every: 1, train_examples: 1000}
 per_strategy:
   moon: {loss: {mu: 5, temperature: 0.5}}

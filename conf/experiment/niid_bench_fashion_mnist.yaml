@@ -18,7 +18,7 @@ dataset: {normalize: unit}
 model: {padding: false}
 partition: {alpha: 0.5, self_balancing: true}
 period: {epochs: 10}
-strategy: {momentum: 0.9, weight_decay: 1.0e-5}
+strategy: {momentum: 0.9, weight_decay: 1.0e-5, weights: examples}
 evaluate: {every: 1, train_examples: 1000}
 
 published:

@@ -16,6 +16,7 @@ batch_order: replacement
 model: {l2: 0.1}
 evaluate: {every: "${ceil_div:${rounds},128}", batch_size: 2000}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

@@ -8,6 +8,7 @@ lr: 0.1
 steps: 2000
 batch_order: round
 clock: {latency_seconds: 0.05, seconds_per_step: 0.01}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

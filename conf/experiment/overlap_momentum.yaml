@@ -9,6 +9,7 @@ K: 16
 H: 2
 rounds: 80
 batch_order: replacement
+strategy: {weights: uniform}
 per_strategy:
   local_sgd:
     strategy: {momentum: 0.9, nesterov: true}

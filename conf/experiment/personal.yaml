@@ -15,6 +15,9 @@ batch_order: round
 partition: {min_size: 15}
 evaluate: {every: 50, clients: true}
 checkpoint: {every: 1000}
+strategy: {weights: examples}
+per_strategy:
+  fedproto: {strategy.weights: uniform}
 hydra:
   sweeper:
     params:

@@ -16,6 +16,7 @@ partition: {min_size: 15}
 dataset: {limit: 10000}
 evaluate: {every: 20, clients: true}
 checkpoint: {every: 1000}
+strategy: {weights: examples}
 hydra:
   sweeper:
     params:

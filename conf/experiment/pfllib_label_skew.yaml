@@ -17,9 +17,10 @@ lr: 0.005
 dataset: {normalize: symmetric, merge_test: true}
 model: {padding: false}
 partition: {alpha: 0.1, self_balancing: true, min_size: 40, seed: 1}
-strategy: {epochs: 1}
+strategy: {epochs: 1, weights: examples}
 evaluate: {every: 1, train_examples: 1000, clients: true, client_fraction: 0.25}
 per_strategy:
+  fedproto: {strategy.weights: uniform}
   fedrep: {strategy.epochs: null, H: 500, model.personal_steps: 250}
   fedala: {strategy.last_tensors: 2}
 

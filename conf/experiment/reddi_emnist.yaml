@@ -17,6 +17,7 @@ lr: 0.1
 dataset: {num_classes: 62, normalize: unit}
 model: {variant: reddi}
 evaluate: {every: 50, train_examples: 1000}
+strategy: {weights: examples}
 per_strategy:
   # The learning rates are 10^-1.5 and 10^-2.5.
   fedadam: &adaptive

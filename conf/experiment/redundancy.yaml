@@ -14,6 +14,7 @@ steps: 1000
 batch_order: round
 evaluate: {every: "${default_interval:${rounds},100}"}   # also with small batches
 diagnostics: [gradient_diversity]
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

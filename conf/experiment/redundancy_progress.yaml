@@ -8,6 +8,7 @@ H: 20
 steps: 200
 batch_order: replacement
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

@@ -12,6 +12,7 @@ clock: {seconds_per_step: 0.002, seconds_per_example: 0.001}
 goal: {metric: train_loss, target: 0.1}
 evaluate: {every: 1, batch_size: 2000}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

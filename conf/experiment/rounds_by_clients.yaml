@@ -17,6 +17,7 @@ batch_order: replacement
 dtype: float64
 evaluate: {every: "${ceil_div:${rounds},64}", train_examples: 0, batch_size: 32768}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

@@ -14,6 +14,7 @@ batch_order: round
 steps: 4096
 evaluate: {every: "${ceil_div:64,${H}}", batch_size: 2000}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   launcher: {jobs_at_once: 42}
   sweeper:

@@ -21,7 +21,7 @@ rate:
     - ${ceil_div:${mul:8,${rounds}},9}
 batch_order: epoch
 model: {batch_norm: true}
-strategy: {momentum: 0.9, nesterov: true, buffers: keep, weight_decay: 1.0e-4}
+strategy: {momentum: 0.9, nesterov: true, buffers: keep, weight_decay: 1.0e-4, weights: uniform}
 evaluate: {every: "${rounds}"}
 checkpoint: {every: 100000}
 hydra:

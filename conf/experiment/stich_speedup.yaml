@@ -13,7 +13,7 @@ dataset: {test_fraction: 0}
 model: {l2: 2.0e-5, bias: false}
 steps: 3072
 batch_order: round
-strategy: {average_shift: 100}
+strategy: {average_shift: 100, weights: uniform}
 # 0.05 above the minimum on w8a, 0.126.
 goal: {metric: train_loss, target: 0.176}
 evaluate: {every: "${ceil_div:16,${H}}", train_examples: 0, batch_size: 2000}

@@ -14,6 +14,7 @@ batch_order: round
 goal: {metric: train_loss, target: 0.1, stop: false}
 evaluate: {every: "${ceil_div:${rounds},100}"}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

@@ -15,6 +15,7 @@ steps: ${ceil_div:8000,${K}}
 rate: {at: ["${oc.select:strategy.switch_round,${ceil_div:${rounds},2}}"]}
 evaluate: {every: "${rounds}"}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   launcher: {jobs_at_once: 162}
   sweeper:

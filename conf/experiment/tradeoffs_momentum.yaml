@@ -13,7 +13,7 @@ K: 32
 batch_size: 8
 batch_order: round
 steps: 256
-strategy: {momentum: 0.9, nesterov: true}
+strategy: {momentum: 0.9, nesterov: true, weights: uniform}
 rate: {at: ["${ceil_div:${rounds},2}"]}
 evaluate: {every: "${rounds}"}
 checkpoint: {every: 100000}

@@ -15,6 +15,7 @@ clock: {seconds_per_step: 0, seconds_per_example: [0.004, 0.004, 0.001, 0.0005]}
 goal: {metric: train_loss, target: 0.1}
 evaluate: {every: 1, batch_size: 2000}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

@@ -11,6 +11,7 @@ lr: 0.1
 steps: 1000
 batch_order: round
 evaluate: {every: "${ceil_div:20,${H}}"}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

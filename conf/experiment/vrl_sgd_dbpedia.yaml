@@ -16,7 +16,7 @@ lr: 0.01
 batch_size: 64
 batch_order: round
 steps: 109400
-strategy: {weight_decay: 1.0e-4}
+strategy: {weight_decay: 1.0e-4, weights: uniform}
 hydra:
   sweeper:
     params:

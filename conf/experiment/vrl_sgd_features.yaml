@@ -17,7 +17,7 @@ batch_size: 32
 batch_order: round
 steps: 117000
 model: {hidden: [1024]}
-strategy: {weight_decay: 1.0e-4}
+strategy: {weight_decay: 1.0e-4, weights: uniform}
 hydra:
   sweeper:
     params:

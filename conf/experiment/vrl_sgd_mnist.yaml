@@ -16,7 +16,7 @@ lr: 0.005
 batch_size: 32
 batch_order: round
 steps: 2340
-strategy: {weight_decay: 1.0e-4}
+strategy: {weight_decay: 1.0e-4, weights: uniform}
 evaluate: {every: "${ceil_div:${rounds},10}"}
 hydra:
   sweeper:

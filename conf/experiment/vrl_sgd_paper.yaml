@@ -18,7 +18,7 @@ batch_order: round
 steps: 23040
 dataset: {size: 32}
 model: {initial_weights: vrl_sgd_paper_start/model.safetensors}
-strategy: {weight_decay: 1.0e-4}
+strategy: {weight_decay: 1.0e-4, weights: uniform}
 evaluate: {every: "${ceil_div:${rounds},10}", train_examples: 0}
 
 published:

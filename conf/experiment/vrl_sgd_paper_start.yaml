@@ -15,7 +15,7 @@ batch_size: 256
 batch_order: round
 steps: 2340
 dataset: {size: 32}
-strategy: {weight_decay: 1.0e-4}
+strategy: {weight_decay: 1.0e-4, weights: uniform}
 evaluate: {every: 1, train_examples: 10000}
 goal: {metric: train_loss, target: 0.414}
 hydra:

@@ -15,6 +15,7 @@ dataset: {sequence_length: 20}
 model: {hidden: 32}
 evaluate: {every: "${ceil_div:100,${H}}", train_examples: 5000}
 checkpoint: {every: 100000}
+strategy: {weights: uniform}
 hydra:
   sweeper:
     params:

@@ -9,3 +9,4 @@ strategy:
   decayed: all        # or matrices: no weight decay on biases and normalization gains
   momentum: 0.0       # must stay 0, and nesterov false; set betas instead
   nesterov: false
+  weights: null       # examples, uniform or batch_size; null is examples wherever possible

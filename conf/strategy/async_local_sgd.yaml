@@ -4,3 +4,4 @@ period: ${H}        # local steps per update of a client
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -8,4 +8,4 @@ local_momentum: 0.0   # momentum of the clients' SGD
 local_nesterov: false
 weight_decay: 0.0
 buffers: reset      # keep, reset or average the clients' momentum buffers after each round
-weights: uniform    # aggregation weights: uniform, examples or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -13,3 +13,4 @@ reset:              # compressor of the accumulated error at a reset
 momentum: 0.0
 nesterov: true
 weight_decay: 0.0
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -15,3 +15,4 @@ strategy:
   nesterov: false
   mean_over: clients  # or senders: average each coefficient over the clients that sent it, as in
                       # the authors' code
+  weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -7,6 +7,6 @@ betas: [0.9, 0.999]
 eps: 1.0e-4         # 1e-8 diverges on non-IID data, because a client's second moment may be 0
 weight_decay: 0.0
 decayed: all        # or matrices: no weight decay on biases and normalization gains
-weights: uniform    # aggregation weights: uniform, examples or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 momentum: 0.0       # must stay 0, and nesterov false; set betas instead
 nesterov: false

@@ -13,3 +13,4 @@ strategy:
   momentum: 0.0
   nesterov: false
   weight_decay: 0.0
+  weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -7,7 +7,7 @@ weight_decay: 0.1
 decayed: all        # or matrices: no weight decay on biases and normalization gains
 betas: [0.9, 0.95]
 buffers: keep       # keep, reset or average AdamW's moments after each round
-weights: uniform    # aggregation weights: uniform, examples or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 momentum: 0.0       # must stay 0, and nesterov false; set betas or outer_momentum instead
 nesterov: false
 uplink: ${uplink}

@@ -14,4 +14,4 @@ strategy:
   nesterov: false
   weight_decay: 0.0
   buffers: keep       # keep, reset or average the clients' momentum buffers after each round
-  weights: uniform    # aggregation weights: uniform, examples or batch_size
+  weights: null       # examples, uniform or batch_size; null is examples wherever possible

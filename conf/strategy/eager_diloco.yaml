@@ -8,3 +8,4 @@ decayed: all        # or matrices: no weight decay on biases and normalization g
 betas: [0.9, 0.95]
 momentum: 0.0       # must stay 0, and nesterov false; set betas or outer_momentum instead
 nesterov: false
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

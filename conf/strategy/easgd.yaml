@@ -7,3 +7,4 @@ momentum: 0.0
 nesterov: true
 weight_decay: 0.0
 timing: barrier     # or overlapped (communication overlaps with the local steps), or asynchronous
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

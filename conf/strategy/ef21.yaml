@@ -12,3 +12,4 @@ strategy:
   nesterov: false
   weight_decay: 0.0
   first_message: compressed   # or whole: send the first gradient uncompressed
+  weights: null       # examples, uniform or batch_size; null is examples wherever possible

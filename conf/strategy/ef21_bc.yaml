@@ -15,3 +15,4 @@ strategy:
   weight_decay: 0.0
   first_message: compressed   # or whole: send the first gradient uncompressed in both directions,
                               # as in the authors' code
+  weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -7,7 +7,7 @@ beta1: 0.0          # decay rate of the server's first moment
 tau: 0.001          # added to the square root of the second moment, like Adam's epsilon
 initial_accumulator: null # initial second moment; null means tau^2
 epochs: null        # local epochs per round; overrides period unless null
-weights: examples   # aggregation weights: examples, uniform or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 momentum: 0.0       # momentum of the clients' SGD; the server's momentum is beta1
 nesterov: false
 weight_decay: 0.0

@@ -6,7 +6,7 @@ weight_steps: null  # null learns the blending weights by mini-batch passes, as 
                     # a number takes that many full-batch steps per round
 last_tensors: 0     # number of blended parameter tensors, counted from the output; 0 means all
 epochs: null        # local epochs per round; overrides period unless null
-weights: examples   # aggregation weights: examples, uniform or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

@@ -4,7 +4,7 @@ period: ${H}
 rho: 0.5            # radius of the perturbation, relative to the weights; 0 gives FedAvg
 eta: 0.01           # smallest scale of a weight's perturbation
 epochs: null        # local epochs per round; overrides period unless null
-weights: examples   # aggregation weights: examples, uniform or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

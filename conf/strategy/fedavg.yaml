@@ -4,5 +4,5 @@ period: ${H}
 epochs: null        # local epochs per round; overrides period unless null
 momentum: 0.0
 weight_decay: 0.0
-weights: examples   # aggregation weights: examples, uniform or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 nesterov: false

@@ -1,7 +1,7 @@
 _target_: strategies.fedlin
 lr: ${lr}
 period: ${H}
-weights: examples   # aggregation weights: examples, uniform or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

@@ -7,6 +7,6 @@ momentum: 0.0
 mu: 0.0             # weight of the proximal term
 server_momentum: 0.0
 weight_decay: 0.0
-weights: examples   # aggregation weights: examples, uniform or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 nesterov: false
 form: paper         # flower scales the weights of the updates to sum to 1, like Flower's baseline

@@ -4,8 +4,8 @@ period: ${H}
 ld: 1.0             # weight of the prototype loss; 0 is local training with momentum reset in every
                     # round
 layer: null         # layer whose output is the features; null means the input of the last layer
-weights: uniform    # weights of the clients in a class prototype; or examples (by their numbers of
-                    # examples of the class)
+weights: null       # weights of the clients in a class prototype: uniform, or examples (of the
+                    # class); null is examples
 epochs: null        # local epochs per round; overrides period unless null
 momentum: 0.0
 nesterov: false

@@ -7,3 +7,4 @@ momentum: 0.0
 nesterov: false
 weight_decay: 0.0
 decay_in_sam: true  # false adds the weight decay after the SAM gradient, as the authors' code does
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -7,3 +7,4 @@ share: 1.0          # weight of the perturbed gradient; the plain gradient has 1
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

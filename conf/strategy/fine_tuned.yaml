@@ -5,7 +5,7 @@ tuning_steps: 10    # fine-tuning steps that each client takes before it is eval
 own_lr: null        # learning rate of the fine-tuning; null uses lr. The momentum is the same as in
                     # the local steps
 epochs: null        # local epochs per round; overrides period unless null
-weights: examples   # aggregation weights: examples, uniform or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

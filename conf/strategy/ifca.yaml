@@ -6,7 +6,7 @@ spread: null        # null: form the models by clustering the first round's upda
                     # as 0.1: add random noise of that relative size to the initial model
 seed: ${seed}       # seed of the random initialization
 epochs: null        # local epochs per round; overrides period unless null
-weights: examples   # aggregation weights: examples, uniform or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

@@ -5,6 +5,6 @@ momentum: 0.0
 nesterov: false
 weight_decay: 0.0
 buffers: keep       # keep, reset or average the momentum buffers at a synchronization
-weights: uniform    # aggregation weights: uniform, examples or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 average_shift: null # a >= 0: evaluate the average of all local iterates with weights (a + t)^2;
                     # null evaluates the last iterate

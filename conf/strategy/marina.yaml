@@ -14,3 +14,4 @@ strategy:
   momentum: 0.0       # must be 0, and nesterov must be false
   nesterov: false
   weight_decay: 0.0
+  weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -17,4 +17,4 @@ weight_decay: 0.1
 decayed: all        # all, or matrices: no weight decay on biases and normalization gains
 betas: [0.9, 0.95]
 buffers: keep       # keep, reset or average the optimizer's moments at a synchronization
-weights: uniform    # aggregation weights: uniform, examples or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

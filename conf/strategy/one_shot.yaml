@@ -4,4 +4,4 @@ period: ${mul:${H},${rounds}}   # as many local steps as other strategies take i
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
-weights: uniform    # aggregation weights: uniform, examples or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -7,3 +7,4 @@ local_momentum: 0.0   # momentum of the clients' SGD
 nesterov: true
 weight_decay: 0.0
 uplink: ${uplink}     # a lossy compressor needs error_feedback=false
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -8,7 +8,7 @@ form: first_order   # first_order, or difference, which includes the Hessian ter
 tuning_steps: 1     # fine-tuning steps that each client takes before it is evaluated
 delta: 0.001        # size of the finite difference, as a multiple of the gradient
 epochs: null        # local epochs per round; overrides period unless null
-weights: examples   # aggregation weights: examples, uniform or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

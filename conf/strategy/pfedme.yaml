@@ -7,7 +7,7 @@ own_lr: null        # learning rate of the personalized model; null uses 1 / (pu
                     # authors use 0.09
 server_lr: 1.0      # learning rate of the server; 1 averages the models, more extrapolates
 epochs: null        # local epochs per round; overrides period unless null
-weights: examples   # aggregation weights: examples, uniform or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 momentum: 0.0       # applies to the steps on the global model
 nesterov: false
 weight_decay: 0.0   # applies to the personalized models

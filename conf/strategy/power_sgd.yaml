@@ -9,4 +9,4 @@ uplink: ${uplink}
 momentum: 0.9       # momentum of the server; the clients have none
 weight_decay: 0.0
 nesterov: true
-weights: uniform    # aggregation weights: uniform, examples or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -10,4 +10,4 @@ momentum: 0.0
 buffers: keep       # keep, reset or average the momentum buffers at a synchronization
 nesterov: false
 weight_decay: 0.0
-weights: uniform    # aggregation weights: uniform, examples or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -6,4 +6,4 @@ seed: ${seed}       # seed of the coin flips that decide when to communicate
 momentum: 0.0       # must be 0, and nesterov must be false
 nesterov: false
 weight_decay: 0.0
-weights: uniform    # aggregation weights: uniform, examples or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

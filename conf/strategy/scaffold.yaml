@@ -7,7 +7,7 @@ option: II          # II derives the control variates from the updates; I comput
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
-weights: uniform    # weights of the updates and the control variates; or examples
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 form: paper         # niid_bench corrects the model after the optimizer's step, and averages the
                     # control variates uniformly for any weights
 drift_rate: null    # factor on option II's changes; 1 is the paper's rule, null suits the uplink

@@ -13,3 +13,4 @@ server_lr: 1.0      # learning rate of the server
 momentum: 0.0       # must be 0, and nesterov must be false
 nesterov: false
 weight_decay: 0.0
+weights: null       # examples, uniform or batch_size; null is examples wherever possible

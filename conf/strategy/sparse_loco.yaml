@@ -13,7 +13,7 @@ weight_decay: 0.1
 decayed: all        # all, or matrices: no weight decay on biases and normalization gains
 betas: [0.9, 0.95]
 buffers: keep       # keep, reset or average AdamW's moments at a synchronization
-weights: uniform    # aggregation weights: uniform, examples or batch_size
+weights: null       # examples, uniform or batch_size; null is examples wherever possible
 momentum: 0.0       # must be 0, and nesterov must be false; use betas and error_decay
 nesterov: false
 mean_over: clients  # clients averages a coordinate over all clients; senders averages it over the

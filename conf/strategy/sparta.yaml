@@ -12,3 +12,4 @@ strategy:
   nesterov: false
   uplink: ${uplink}
   downlink: ${downlink}
+  weights: null       # examples, uniform or batch_size; null is examples wherever possible

@@ -14,7 +14,7 @@ strategy:
   weight_decay: 0.1
   decayed: all        # all, or matrices: no weight decay on biases and normalization gains
   betas: [0.9, 0.95]
-  weights: uniform    # aggregation weights: uniform, examples or batch_size
+  weights: null       # examples, uniform or batch_size; null is examples wherever possible
   momentum: 0.0       # must be 0, and nesterov must be false; use betas and outer_momentum
   nesterov: false
   uplink: ${uplink}

@@ -40,6 +40,7 @@ from fedlocal.rounds.privacy import ExamplePrivacy, Privacy
 from fedlocal.rounds.privacy_accounting import PrivacyCost
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots import Companion, Mixing, Sampling, Strategy
+from fedlocal.slots.mixing import Weights
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.period.adaptive import find_period_of_type
 from fedlocal.utils.checks import check_integer, check_seed, check_types
@@ -113,6 +114,8 @@ class Algorithm:
     # The settings of a `Method` that a `Strategy` has as its components.
     protocol: RunProtocol = field(default_factory=RunProtocol)
     batch_order: BatchOrder | Literal["auto"] = "auto"
+    # The client weights of a `Strategy` that states none.
+    default_weights: Weights = "examples"
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid strategy or a number out of range."""

@@ -199,7 +199,7 @@ def apply_optimizer_and_compressor(
         )
     protocol = RunProtocol(uplink=uplink or Identity())
     if type(mean := algorithm.mixing) is WeightedMean and not overrides_hook(strategy, "aggregate"):
-        protocol = replace(protocol, weights=mean.weights)
+        protocol = replace(protocol, weights=mean.weights or protocol.weights)
         algorithm = replace(algorithm, mixing=None)
     if client_optimizer is not None:
         _warn_of_lr_conflict(strategy.lr, optimizer.lr)

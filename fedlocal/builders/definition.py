@@ -27,6 +27,7 @@ from fedlocal.rounds.privacy.base import GaussianNoise
 from fedlocal.settings.overrides import flatten_unresolved
 from fedlocal.settings.search import is_goal_metric_stated
 from fedlocal.settings.targets import build_entries, instantiate_group, instantiate_optional
+from fedlocal.slots import Guarantee
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import get_logger, log_warning_once
@@ -68,7 +69,18 @@ def build_algorithm(
         privacy=privacy,
         companion=build_personalized_model_trainer(cfg, strategy) if is_strategy else None,
         protocol=protocol,
+        default_weights="uniform" if is_strategy and _masks_signs(cfg, strategy) else "examples",
     )
+
+
+def _masks_signs(cfg: DictConfig, strategy: Strategy) -> bool:
+    """Return whether secure aggregation sums updates of one adaptive step, which are signs.
+
+    A sum with unequal weights would reveal the signs of every site, so the sites refuse it.
+    """
+    if not cfg.runtime.get("secure_aggregation") or strategy.sends_gradients:
+        return False
+    return strategy.period.steps_in(1) == 1 and Guarantee.LINEAR_STEPS in strategy.inner.breaks
 
 
 def fill_evaluation_defaults(

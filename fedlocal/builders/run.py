@@ -76,6 +76,7 @@ from fedlocal.data.tables.source import (
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.migrations import read_stored
 from fedlocal.migrations.rules import describe_remedies
+from fedlocal.migrations.weights import read_job_weights
 from fedlocal.rounds.evaluations.state_scores import check_needed_metrics_measurable
 from fedlocal.rounds.interfaces import Runtime
 from fedlocal.rounds.messages.payload import check_flower_supports_strategy
@@ -83,6 +84,7 @@ from fedlocal.rounds.privacy.budget import BudgetExceeded
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks import check_callbacks
 from fedlocal.runs.callbacks.progress_checks import StaleTraceCheck
+from fedlocal.runs.record.record import load_record
 from fedlocal.runs.record.values import describe_model_layers
 from fedlocal.runtime.changed_values import StaleTraceDetector
 from fedlocal.runtime.distributed import Distributed
@@ -186,6 +188,8 @@ def _build_job(cfg: DictConfig, preprocessing: str | None, folder: Path | None) 
     labels = get_partition_labels(dataset) if quantiles is None else quantiles
     partition = choose_partition(build_partition(cfg, dataset, labels), stored_partition)
     algorithm = build_algorithm(cfg, strategy, protocol)
+    if folder is not None and (weights := read_job_weights(folder, cfg, strategy, load_record)):
+        algorithm = replace(algorithm, default_weights=weights)
     fill_evaluation_defaults(cfg, algorithm, partition, is_remote=dataset.here is not None)
     dataset = data.fit_table_preprocessing(cfg, dataset, partition)
 

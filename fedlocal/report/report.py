@@ -24,6 +24,7 @@ from fedlocal.report.figures.layout import FigureOptions, Palette, build_palette
 from fedlocal.report.names import DisplayNames, name_own_methods, parse_labels
 from fedlocal.report.notes import protocols
 from fedlocal.report.notes import runs as run_notes
+from fedlocal.report.notes.weights import mark_equal_weights
 from fedlocal.report.planned import Plans, has_several_lengths, load_plans
 from fedlocal.report.runs import FinishedRun, add_to_summary
 from fedlocal.report.selection import baselines, versions
@@ -225,7 +226,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         notes.append("--best leaves out the unfinished runs")
     groups, tuned_keys, has_tuning_runs = _apply_tuning(groups, tuned_keys, choices, options)
     groups, empty_rows = place_gaps(groups, options.gaps, tuned_keys)
-    groups, missing_notes = mark_missing_runs(groups)
+    groups, missing_notes = mark_missing_runs(mark_equal_weights(groups))
     notes += missing_notes + tuning.list_tuning_notes(groups, tuned_keys, has_tuning_runs)
     rows = list_settings(baselines.repeat_groups_over_ignored_keys(groups))
     notes += protocols.note_unequal_schedules(rows, split_comparison_keys(rows, compared))

@@ -27,7 +27,7 @@ from fedlocal.rounds.run_state import (
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Compressor, Round, Strategy, Timing, Updates
 from fedlocal.slots.capabilities import ForwardsUpdates, TracksDirection
-from fedlocal.slots.correction.chain import compute_effective_correction_lrs, is_example_weighted
+from fedlocal.slots.correction.chain import compute_effective_correction_lrs, needs_example_shares
 from fedlocal.slots.correction.drift import MeanDriftState, encode_without_mean_drift
 from fedlocal.slots.mixing.base import RunsOnClients
 from fedlocal.slots.mixing.regions import MixesRegions
@@ -319,10 +319,6 @@ def build_round_info(
         factors = torch.as_tensor(plan.factors[np.isin(plan.invited, members)])
         weights = factors / factors.sum()
         scale = float(plan.factors.sum())
-    if is_example_weighted(sim.strategy.correction):
-        fraction = float(sim.weight_counts[members].sum() / sim.weight_counts.sum())
-    else:
-        fraction = len(members) / len(sim.clients)
 
     step_sums = torch.cumsum(effective_lrs, 0)[torch.from_numpy(shared_steps - 1)]
     values = weights, average_learning_rates(lrs), steps, step_sums, sim.widths[members]
@@ -343,7 +339,7 @@ def build_round_info(
         round_index=plan.round_index,
         read=start_models,
         weights=weights,
-        fraction=fraction,
+        fraction=compute_cohort_fraction(sim, members),
         lr=lr,
         steps=steps,
         step_sums=step_sums,
@@ -352,6 +348,13 @@ def build_round_info(
         staleness=like.new_full((len(members),), get_round_staleness(sim)),
         batch_sizes=batch_sizes,
     )
+
+
+def compute_cohort_fraction(sim: RoundSetup, members: IntArray) -> float:
+    """Return `Round.fraction`: the share of the clients `members` in all clients or examples."""
+    if needs_example_shares(sim.strategy.correction, sim.strategy.mixing):
+        return float(sim.weight_counts[members].sum() / sim.weight_counts.sum())
+    return len(members) / len(sim.clients)
 
 
 def reweight_by_target_counts(sim: RoundSetup, info: Round, uploads: Upload) -> Round:

@@ -21,6 +21,7 @@ from omegaconf import OmegaConf
 
 from fedlocal.migrations import FORMAT, read_stored, upgrade
 from fedlocal.migrations.settings import complete_first_snapshot
+from fedlocal.migrations.weights import keep_weights_of_sweep
 from fedlocal.settings.known_keys import parse_import_path
 from fedlocal.settings.overrides import check_yaml_depth
 from fedlocal.utils.files.reading import read_text, wrap_parse_errors
@@ -215,6 +216,7 @@ def save_config_snapshot(path: Path) -> None:
     texts = {f"{name}.yaml": read_installed_file(name) for name in names}
     content = {"format": FORMAT, "fedlocal": __version__, "shares_hold_out": True, "files": texts}
     content = complete_first_snapshot(content, path.with_name(SWEEP))
+    content = keep_weights_of_sweep(content, path.with_name(SWEEP))
     write_atomically(path, json.dumps(content, indent=1) + "\n")
 
 

@@ -95,12 +95,24 @@ class TracksDirection(ABC):
 
 
 class WeighsExamples(ABC):  # noqa: B024 - a marker
-    """Marks a gradient correction that weights clients by their numbers of examples.
+    """Marks a correction or aggregation rule that needs each client's share of all examples.
 
     An example is SCAFFOLD with a weighted mean of all clients' control variates. `Round.fraction`
     is then the participating clients' share of all examples, so that `fraction` times
-    `Round.weights` is each client's share. Aggregation with other weights is rejected.
+    `Round.weights` is each client's share. Such a correction rejects aggregation with other
+    weights. An aggregation rule gets that fraction unless its `weights` are "uniform".
     """
+
+
+class HasWeightedForm(ABC):
+    """Mixin for a gradient correction for equal weights that has a form for weighted clients.
+
+    It counts only for a class that lists it as a direct base, since a subclass would lose its code.
+    """
+
+    @abstractmethod
+    def build_weighted_form(self) -> Component:
+        """Return the same correction for clients that are weighted by their examples."""
 
 
 class CorrectsAfterStep(ABC):

@@ -36,7 +36,7 @@ def remember_if_weighted_by_size(components: Sequence[Any], mixing: Mixing) -> N
     A copy made by `dataclasses.replace` shares these objects. This global record thus allows a
     warning if the copy's new aggregation rule drops the weights.
     """
-    by_examples = type(mixing) is WeightedMean and mixing.weights == "examples"
+    by_examples = type(mixing) is WeightedMean and mixing.weights in (None, "examples")
     if by_examples:
         _EXAMPLE_WEIGHTED.update({id(one): one for one in components if isinstance(one, Component)})
 

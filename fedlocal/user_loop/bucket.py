@@ -52,6 +52,7 @@ from fedlocal.rounds.run_state import (
 from fedlocal.rounds.server import build_received_updates, build_round_info, run_server_round
 from fedlocal.rounds.synchronous import apply_uploads
 from fedlocal.slots import Round, View
+from fedlocal.slots.mixing.base import is_mean_model_weighted
 from fedlocal.slots.outer.base import scale_momentum
 from fedlocal.slots.strategy import Strategy
 from fedlocal.user_loop.agreement import CommonRound
@@ -199,10 +200,18 @@ class Bucket:
 
     def compute_global_model(self) -> Tensor:
         """Return the model [P] that `simulate` evaluates after the last completed round."""
+        mixing = self._strategy.mixing
+        counts = self.setup.weight_counts
+        factors = counts / counts.mean() if is_mean_model_weighted(mixing) else np.ones_like(counts)
         if self.needs_all_workers:
-            return self._ranks.all_reduce_sum(self._at_start.start.clone()) / self._ranks.size
-        consensus = self._strategy.mixing.consensus(self.server.mixing, self.server.anchor)
-        return self.server.anchor.mean(0) if consensus is None else consensus
+            own = self._at_start.start * float(factors[self._ranks.rank])
+            return self._ranks.all_reduce_sum(own) / self._ranks.size
+        anchor = self.server.anchor
+        if (consensus := mixing.consensus(self.server.mixing, anchor)) is not None:
+            return consensus
+        if len(anchor) == len(factors):
+            anchor = anchor * anchor.new_tensor(factors)[:, None]
+        return anchor.mean(0)
 
     @property
     def _needs_start_model(self) -> bool:

@@ -73,13 +73,16 @@ def synchronize(
         strategy: What a function of `strategies` returns.
         ranks_per_worker: Number of consecutive ranks that form a worker. DDP or FSDP2 averages
             their gradients in every step.
-        examples: This rank's number of examples, for strategies that weight workers by their data.
+        examples: This rank's number of examples, which weights its worker. Without it, unstated
+            weights are equal.
         seed: Seed of the strategy's random numbers, such as those of a compressor.
 
     Raises:
         ValueError: Your loop cannot run the strategy with this model and optimizer, or the ranks
             have different settings.
     """
+    if isinstance(strategy, Strategy):
+        strategy = strategy.fill_weights("uniform" if examples is None else "examples")
     with _communicate():
         worker, settings = _start_worker(
             model, optimizer, strategy, ranks_per_worker, examples, seed

@@ -15,13 +15,14 @@ from tests.support.golden import check_golden
 from tests.support.initial_weights import portable_weights  # noqa: F401 - fixture
 from tests.support.problems.least_squares import half_squared_error, least_squares
 from tests.support.problems.ragged import model_for, ragged_clients
-from tests.support.strategies_in_conf import NAMES, strategy_of
+from tests.support.strategies_in_conf import BY_EXAMPLES, NAMES, state_weights, strategy_of
 
 GOLDEN = Path(__file__).parent
 
 
 def run(name: str, **settings) -> dict[str, list[float]]:
-    problem, strategy = least_squares(), strategy_of(name, "lr=0.05")
+    weights = state_weights(name, "examples" if name in BY_EXAMPLES else "uniform")
+    problem, strategy = least_squares(), strategy_of(name, "lr=0.05", *weights)
     model, clients, loss = problem.model(), problem.clients, half_squared_error
     if strategy.mixing.exchanges is not None or strategy.adapters is not None:
         # It needs classes, or adapters. Normal draws in float32 depend on the processor.

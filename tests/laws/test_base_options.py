@@ -18,18 +18,16 @@ from fedlocal import Evaluate
 from fedlocal.slots.compress import Identity, PowerSGD, TopK
 from fedlocal.slots.inner import SGD, AdamW, Momentum
 from fedlocal.slots.outer import OuterSGD
-from strategies import (
+from strategies import fedavg, fednova, fedopt, fedprox, sparq_sgd, squarm_sgd
+from tests.support.choices import sample
+from tests.support.equal_weights import (
     adacomm,
     bmuf,
     cser,
     double_compression,
     double_squeeze,
     ef_sign_sgd,
-    fedavg,
     feddyn,
-    fednova,
-    fedopt,
-    fedprox,
     local_sgd,
     minibatch_sgd,
     post_local_sgd,
@@ -37,11 +35,8 @@ from strategies import (
     qsparse_local_sgd,
     scaffold,
     slowmo,
-    sparq_sgd,
-    squarm_sgd,
     vrl_sgd,
 )
-from tests.support.choices import sample
 from tests.support.problems.least_squares import distance, least_squares, points, simulate
 from tests.support.problems.ragged import model_for, ragged_clients
 from tests.support.strategies.gaps import DIFFERENT, EXACT, gap

@@ -19,7 +19,10 @@ from fedlocal.slots.compress import (
     ScaledSign,
     TopK,
 )
-from strategies import (
+from strategies import sign_sgd
+from tests.laws.domain import ROUNDS, crowds, law, momenta, periods, rates, runtimes, seeds
+from tests.support.choices import sample
+from tests.support.equal_weights import (
     cser,
     double_squeeze,
     ef_sign_sgd,
@@ -27,10 +30,7 @@ from strategies import (
     minibatch_sgd,
     power_sgd,
     qsparse_local_sgd,
-    sign_sgd,
 )
-from tests.laws.domain import ROUNDS, crowds, law, momenta, periods, rates, runtimes, seeds
-from tests.support.choices import sample
 from tests.support.problems.least_squares import (
     RUNTIMES,
     constant_gradients,

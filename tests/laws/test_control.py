@@ -16,18 +16,7 @@ from fedlocal.slots import Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.period import SwitchPeriod
-from strategies import (
-    fedavg,
-    feddyn,
-    fednova,
-    fedprox,
-    local_sgd,
-    mime,
-    minibatch_sgd,
-    scaffold,
-    slowmo,
-    vrl_sgd,
-)
+from strategies import fedavg, fednova, fedprox, mime
 from strategies.easgd import ElasticAveraging
 from tests.laws.domain import (
     ROUNDS,
@@ -41,6 +30,7 @@ from tests.laws.domain import (
     seeds,
 )
 from tests.support.choices import sample
+from tests.support.equal_weights import feddyn, local_sgd, minibatch_sgd, scaffold, slowmo, vrl_sgd
 from tests.support.problems.least_squares import (
     Problem,
     distance,

@@ -15,8 +15,9 @@ from fedlocal import Clock
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.inner import StepRate
 from fedlocal.slots.mixing import as_graph, spectral_gap
-from strategies import cooperative_sgd, d_pasgd, d_psgd, easgd, local_sgd, minibatch_sgd, sgp
+from strategies import cooperative_sgd, d_pasgd, d_psgd, sgp
 from tests.laws.domain import ROUNDS, crowds, law, periods, rates, runtimes, seeds
+from tests.support.equal_weights import easgd, local_sgd, minibatch_sgd
 from tests.support.problems.least_squares import (
     constant_gradients,
     distance,

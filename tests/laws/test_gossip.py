@@ -17,9 +17,10 @@ from fedlocal.slots.compress import QSGD, Identity, QuantisedTopK, RandomK, Scal
 from fedlocal.slots.inner import Momentum
 from fedlocal.slots.mixing import CompressedGossip, as_graph
 from fedlocal.slots.mixing.gossip import ChocoStep, SparqStep
-from strategies import choco_sgd, d_pasgd, local_sgd, sparq_sgd, squarm_sgd
+from strategies import choco_sgd, d_pasgd, sparq_sgd, squarm_sgd
 from tests.laws.domain import ROUNDS, crowds, law, momenta, periods, rates, seeds
 from tests.support.choices import sample
+from tests.support.equal_weights import local_sgd
 from tests.support.problems.least_squares import (
     Problem,
     constant_gradients,

@@ -17,17 +17,9 @@ from fedlocal import Clients, Clock, Deadline, DropOut, Pareto, ShiftedExponenti
 from fedlocal.rounds.clock import Trace
 from partitions import label_blocks, redundant
 from partitions.statistics import credit
-from strategies import (
-    anytime_minibatch,
-    fedavg,
-    fednova,
-    fedopt,
-    fedprox,
-    local_sgd,
-    minibatch_sgd,
-    slowmo,
-)
+from strategies import anytime_minibatch, fedavg, fednova, fedopt, fedprox
 from tests.laws.domain import crowds, law, rates, seeds
+from tests.support.equal_weights import local_sgd, minibatch_sgd, slowmo
 from tests.support.problems.least_squares import (
     Problem,
     constant_gradients,

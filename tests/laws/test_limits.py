@@ -23,21 +23,7 @@ from fedlocal.slots.compress import (
     TopK,
 )
 from fedlocal.slots.inner import SGD, Momentum, StepRate
-from strategies import (
-    bmuf,
-    diloco,
-    double_compression,
-    fedavg,
-    fedopt,
-    fedprox,
-    local_sgd,
-    minibatch_sgd,
-    one_shot,
-    post_local_sgd,
-    qsparse_local_sgd,
-    slowmo,
-    vrl_sgd,
-)
+from strategies import fedavg, fedopt, fedprox
 from tests.laws.domain import (
     ROUNDS,
     crowds,
@@ -53,6 +39,18 @@ from tests.laws.domain import (
 from tests.oracles.lookahead import lookahead
 from tests.oracles.scaffold import scaffold
 from tests.support.choices import sample
+from tests.support.equal_weights import (
+    bmuf,
+    diloco,
+    double_compression,
+    local_sgd,
+    minibatch_sgd,
+    one_shot,
+    post_local_sgd,
+    qsparse_local_sgd,
+    slowmo,
+    vrl_sgd,
+)
 from tests.support.problems.least_squares import (
     constant_gradients,
     distance,

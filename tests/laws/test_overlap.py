@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from fedlocal import Clock
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import QSGD, Contractive, ScaledSign, TopK
-from strategies import cocod_sgd, local_sgd, minibatch_sgd, overlap_local_sgd
 from tests.laws.domain import ROUNDS, crowds, law, periods, rates, runtimes, seeds
 from tests.oracles.overlap_local_sgd import anchor_matrix
+from tests.support.equal_weights import cocod_sgd, local_sgd, minibatch_sgd, overlap_local_sgd
 from tests.support.problems.least_squares import (
     constant_gradients,
     distance,

@@ -24,9 +24,10 @@ from fedlocal.slots.inner import (
     WarmupRate,
 )
 from fedlocal.slots.period import AdaComm, ConstantPeriod, GapSet, StepPeriod, SwitchPeriod
-from strategies import (
+from strategies import dynamic_averaging
+from tests.laws.domain import crowds, law, rates, runtimes, seeds
+from tests.support.equal_weights import (
     adacomm,
-    dynamic_averaging,
     local_sgd,
     minibatch_sgd,
     one_shot,
@@ -34,7 +35,6 @@ from strategies import (
     slowmo,
     vrl_sgd,
 )
-from tests.laws.domain import crowds, law, rates, runtimes, seeds
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies import gaps
 from tests.support.strategies.gaps import DIFFERENT, EXACT

@@ -10,7 +10,7 @@ import fedlocal
 from fedlocal import Vmapped
 from fedlocal.models import gpt
 from fedlocal.objective.losses import cross_entropy
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 
 LENGTH, TOKENS, HEADS, LAYERS = 5, 7, 2, 2
 

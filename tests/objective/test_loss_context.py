@@ -11,7 +11,7 @@ from torch.nn import functional as F
 from torch.nn.utils.parametrizations import weight_norm
 
 from fedlocal import MOON, simulate
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 from tests.support.usercode import plain
 from tests.support.usercode.context import (
     RUNTIMES,

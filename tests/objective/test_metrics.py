@@ -24,7 +24,7 @@ from fedlocal import (
 )
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics, compute_metric
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 from tests.support.problems.ragged import ragged_clients, small_model
 from tests.support.rounds.evaluated import evaluated
 

@@ -16,7 +16,7 @@ from fedlocal.runs.trainers import run_to_completion
 from fedlocal.slots import Correction
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.sampling import Attendance, UniformSampling
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 from tests.support.flower.rig import Rig, in_process
 from tests.support.problems import ragged
 from tests.support.problems.least_squares import (

@@ -30,7 +30,8 @@ from fedlocal.slots.mixing import Median, Screening, WeightedMean
 from fedlocal.slots.mixing.on_graph import PerClient
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.utils.snapshot import Snapshot
-from strategies import d_pasgd, dynamic_averaging, fedavg, local_only, local_sgd
+from strategies import d_pasgd, dynamic_averaging, fedavg, local_only
+from tests.support.equal_weights import local_sgd
 from tests.support.problems import ragged
 from tests.support.runs import largest_difference
 from tests.support.runtime.stacked import alone, batched, simulation, stack
@@ -254,7 +255,7 @@ def test_a_tensor_on_self_holds_the_sum_of_the_real_steps_alone():
 
     part, model = Sums(), nn.Linear(4, 3).apply(filled(0.0))
     with pytest.warns(UserWarning, match="changes self.total"):
-        method = replace(local_sgd(0.1, H), correction=part)
+        method = replace(local_sgd(0.1, H, weights="uniform"), correction=part)
         result = simulate(method, model=model, runtime=RECORDED, on_round=lambda row: None)
     torch.testing.assert_close(result.params, -0.1 * part.total / K, rtol=0, atol=1e-14)
 

@@ -18,8 +18,8 @@ from fedlocal.slots import Correction, Guarantee, InnerOptimiser, Mixing, View
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner import Momentum
 from fedlocal.slots.period import ConstantPeriod
-from strategies import vrl_sgd
 from tests.support.choices import sample
+from tests.support.equal_weights import vrl_sgd
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 pytestmark = pytest.mark.extended

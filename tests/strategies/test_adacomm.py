@@ -5,8 +5,8 @@ import pytest
 
 from fedlocal import Clock, Evaluate
 from fedlocal.slots.inner import StepRate
-from strategies import adacomm
 from tests.oracles import adacomm as oracle
+from tests.support.equal_weights import adacomm
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()

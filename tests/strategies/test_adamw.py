@@ -9,7 +9,7 @@ from torch.nn import functional as F
 
 from fedlocal import CrossEntropy, ExamplePrivacy
 from fedlocal.slots.inner import StepRate
-from strategies import adamw
+from tests.support.equal_weights import adamw
 from tests.support.problems.least_squares import distance
 from tests.support.problems.tokens import (
     CLASSES,

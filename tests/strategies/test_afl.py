@@ -2,10 +2,11 @@ import pytest
 import torch
 
 from fedlocal.slots import Round
-from strategies import afl, minibatch_sgd
+from strategies import afl
 from strategies.afl import WorstMixture, project_onto_simplex
 from tests.oracles.fair import afl as oracle
 from tests.oracles.fair import losses_of
+from tests.support.equal_weights import minibatch_sgd
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()

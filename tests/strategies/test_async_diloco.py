@@ -5,8 +5,9 @@ import pytest
 from fedlocal import Clock
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.outer import OuterSGD
-from strategies import async_diloco, diloco
+from strategies import async_diloco
 from tests.oracles.async_diloco import async_diloco as oracle
+from tests.support.equal_weights import diloco
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.strategies.timing import away
 

@@ -10,8 +10,8 @@ from fedlocal.slots import Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner import Momentum
 from fedlocal.slots.outer import OuterSGD
-from strategies import async_local_sgd, local_sgd
 from tests.oracles.async_local_sgd import async_local_sgd as oracle
+from tests.support.equal_weights import async_local_sgd, local_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.problems.ragged import simulation
 from tests.support.runs import advanced, largest_difference

@@ -9,10 +9,11 @@ from fedlocal.builders.components import build_configured_strategy
 from fedlocal.slots import ParamSpec
 from fedlocal.slots.compress import DCT, ChunkedTopK, TopK
 from fedlocal.slots.inner import StepRate
-from strategies import decoupled_diloco, demo, ef21, ef21_bc, local_adam, sparse_loco
+from strategies import decoupled_diloco
 from tests.oracles import authors_rules as oracle
 from tests.oracles.compressors import top_k
 from tests.support.choices import sample
+from tests.support.equal_weights import demo, ef21, ef21_bc, local_adam, sparse_loco
 from tests.support.large_cohorts import as_if_large
 from tests.support.problems.least_squares import (
     RUNTIMES,

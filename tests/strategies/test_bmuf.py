@@ -1,8 +1,8 @@
 import pytest
 
 from fedlocal.slots.inner import StepRate
-from strategies import bmuf
 from tests.oracles import bmuf as oracle
+from tests.support.equal_weights import bmuf
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 pytestmark = pytest.mark.extended

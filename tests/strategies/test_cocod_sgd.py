@@ -1,8 +1,8 @@
 import pytest
 
 from fedlocal.slots.compress import QSGD, TopK, error_feedback
-from strategies import cocod_sgd
 from tests.oracles import cocod_sgd as oracle
+from tests.support.equal_weights import cocod_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()

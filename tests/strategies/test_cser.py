@@ -2,9 +2,9 @@ import pytest
 
 from fedlocal.slots.compress import ErrorFeedback, Identity, PerLayer, RandomK, ScaledSign, TopK
 from fedlocal.slots.inner import StepRate
-from strategies import cser
 from tests.oracles import cser as oracle
 from tests.oracles.compressors import identity, per_layer, scaled_sign, top_k
+from tests.support.equal_weights import cser
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 PROBLEM = least_squares()

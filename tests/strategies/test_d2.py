@@ -6,11 +6,9 @@ import pytest
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress import QSGD
 from fedlocal.slots.mixing import as_graph
-from strategies import (
-    d2,
-    minibatch_sgd,
-)
+from strategies import d2
 from tests.oracles import tracking as oracle
+from tests.support.equal_weights import minibatch_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.decentralized import (
     PROBLEM,

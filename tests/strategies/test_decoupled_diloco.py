@@ -2,8 +2,9 @@ import numpy as np
 import pytest
 
 from fedlocal import Clock, DropOut
-from strategies import decoupled_diloco, streaming_diloco
+from strategies import decoupled_diloco
 from tests.oracles.diloco_variants import decoupled
+from tests.support.equal_weights import streaming_diloco
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 pytestmark = pytest.mark.extended

@@ -6,9 +6,9 @@ import pytest
 from fedlocal.builders.components import build_configured_strategy
 from fedlocal.slots.compress import DCT, ChunkedTopK, TernGrad
 from fedlocal.slots.inner import StepRate
-from strategies import demo
 from tests.oracles import low_communication as oracle
 from tests.oracles.chunks import by_tensor, top_of_waves
+from tests.support.equal_weights import demo
 from tests.support.problems.least_squares import (
     RUNTIMES,
     constant_gradients,

@@ -11,8 +11,8 @@ from fedlocal.rounds.single_round import run_single_round
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.slots.inner import AdamW
 from fedlocal.slots.inner.wrappers import Desynced
-from strategies import des_loc, diloco, local_adam
 from tests.oracles.local_adam import local_adam as oracle
+from tests.support.equal_weights import des_loc, diloco, local_adam
 from tests.support.problems import ragged
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.strategies_in_conf import composed

@@ -1,7 +1,7 @@
 import pytest
 
-from strategies import diana
 from tests.oracles import shifted as oracle
+from tests.support.equal_weights import diana
 from tests.support.problems.least_squares import distance
 from tests.support.strategies.shifted import (
     RANDOM,

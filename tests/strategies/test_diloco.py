@@ -6,8 +6,8 @@ import torch
 from fedlocal.builders.components import build_configured_strategy
 from fedlocal.slots.compress import Cast
 from fedlocal.slots.inner import StepRate
-from strategies import diloco
 from tests.oracles import diloco as oracle
+from tests.support.equal_weights import diloco
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies_in_conf import composed
 

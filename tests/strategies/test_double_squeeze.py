@@ -2,9 +2,9 @@ import pytest
 
 from fedlocal.slots.compress import PerLayer, ScaledSign, TopK
 from fedlocal.slots.inner import StepRate
-from strategies import double_squeeze
 from tests.oracles import double_squeeze as oracle
 from tests.oracles.compressors import identity, per_layer, scaled_sign, top_k
+from tests.support.equal_weights import double_squeeze
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 pytestmark = pytest.mark.extended

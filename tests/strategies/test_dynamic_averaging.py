@@ -6,8 +6,9 @@ from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.slots.compress import TopK
 from fedlocal.slots.inner import Momentum
-from strategies import dynamic_averaging, scaffold
+from strategies import dynamic_averaging
 from tests.oracles import dynamic_averaging as oracle
+from tests.support.equal_weights import scaffold
 from tests.support.problems import ragged
 from tests.support.problems.least_squares import distance, least_squares, simulate
 

@@ -3,8 +3,8 @@ import pytest
 import torch
 
 from fedlocal import Clock
-from strategies import diloco, eager_diloco
 from tests.oracles.diloco_variants import eager
+from tests.support.equal_weights import diloco, eager_diloco
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()

@@ -3,8 +3,8 @@ import pytest
 import torch
 
 from fedlocal import Clock
-from strategies import easgd
 from tests.oracles import easgd as oracle
+from tests.support.equal_weights import easgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.timing import CLOCKS, away
 

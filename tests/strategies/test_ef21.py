@@ -3,9 +3,9 @@ import pytest
 from fedlocal.slots.compress import (
     TopK,
 )
-from strategies import ef21
 from tests.oracles import shifted as oracle
 from tests.oracles.compressors import top_k
+from tests.support.equal_weights import ef21
 from tests.support.problems.least_squares import distance
 from tests.support.strategies.shifted import (
     RANDOM,

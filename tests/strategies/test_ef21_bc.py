@@ -4,9 +4,9 @@ from fedlocal.slots.compress import (
     TopK,
 )
 from fedlocal.vectors.rng import Purpose
-from strategies import ef21_bc
 from tests.oracles import shifted as oracle
 from tests.oracles.compressors import top_k
+from tests.support.equal_weights import ef21_bc
 from tests.support.problems.least_squares import distance
 from tests.support.strategies.shifted import (
     RANDOM,

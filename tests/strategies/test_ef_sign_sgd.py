@@ -4,8 +4,8 @@ import pytest
 from fedlocal.slots import ParamSpec
 from fedlocal.slots.compress import ErrorFeedback, PerLayer, ScaledSign, TopK
 from fedlocal.slots.inner import StepRate
-from strategies import ef_sign_sgd, qsparse_local_sgd
 from tests.oracles import ef_sign_sgd as oracle
+from tests.support.equal_weights import ef_sign_sgd, qsparse_local_sgd
 from tests.support.problems.least_squares import distance, simulate, two_layers
 
 PROBLEM = two_layers()

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from strategies import bmuf, fedacg, fedprox
+from strategies import fedprox
+from tests.support.equal_weights import bmuf, fedacg
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.strategies.samplings import StatedChances
 

@@ -1,9 +1,10 @@
 import pytest
 import torch
 
-from strategies import fedasync, fedbuff, local_sgd
+from strategies import fedasync, fedbuff
 from strategies.fedasync import ModelMixing
 from tests.oracles.fedbuff import fedasync as oracle
+from tests.support.equal_weights import local_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.timing import CLOCKS, away
 

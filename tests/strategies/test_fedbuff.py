@@ -6,10 +6,11 @@ import torch
 from fedlocal.slots import Round, Timing
 from fedlocal.slots.inner import Momentum
 from fedlocal.vectors.rng import Purpose, create_generator
-from strategies import async_local_sgd, fedavg, fedbuff, fedopt
+from strategies import fedavg, fedbuff, fedopt
 from strategies.fedbuff import BufferedMean
 from tests.oracles.fedbuff import fedbuff as oracle
 from tests.oracles.fedbuff import limited_fedbuff
+from tests.support.equal_weights import async_local_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.timing import CLOCKS, away
 

@@ -4,8 +4,8 @@ import pytest
 
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.mixing import WeightedMean
-from strategies import feddyn
 from tests.oracles import feddyn as oracle
+from tests.support.equal_weights import feddyn
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()

@@ -12,8 +12,9 @@ from fedlocal.objective.class_means import NearClassMeans
 from fedlocal.slots import Round
 from fedlocal.slots.correction import Proximal, SharpnessAware
 from fedlocal.slots.mixing import ClassMeans
-from strategies import fedproto, local_only
+from strategies import local_only
 from strategies.fedproto import MeanOfClasses
+from tests.support.equal_weights import fedproto
 from tests.support.problems.least_squares import RUNTIMES, distance
 from tests.support.problems.ragged import ragged_clients, small_model
 

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 import torch
 
-from strategies import feddyn, fedsmoo
+from tests.support.equal_weights import feddyn, fedsmoo
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
 pytestmark = pytest.mark.extended

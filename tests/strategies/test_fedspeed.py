@@ -2,7 +2,8 @@ import numpy as np
 import pytest
 import torch
 
-from strategies import feddyn, fedprox, fedspeed
+from strategies import fedprox
+from tests.support.equal_weights import feddyn, fedspeed
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
 PROBLEM = two_layers()

@@ -4,7 +4,8 @@ import torch
 
 from fedlocal.runs.checkpoints.checkpoint import from_plain, to_plain
 from fedlocal.slots.inner import ExponentialRate
-from strategies import fedavg, fedvarp
+from strategies import fedavg
+from tests.support.equal_weights import fedvarp
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.strategies.samplings import (
     StatedChances,

@@ -6,8 +6,9 @@ import torch
 
 from fedlocal import Evaluate
 from fedlocal.slots.mixing import Median
-from strategies import fedavg, ifca, scaffold
+from strategies import fedavg, ifca
 from strategies.ifca import ClusterMeans
+from tests.support.equal_weights import scaffold
 from tests.support.problems.least_squares import (
     RUNTIMES,
     Problem,

@@ -8,8 +8,9 @@ from fedlocal.slots.compress import QSGD
 from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.inner import StepRate
 from fedlocal.slots.mixing import WeightedMean, as_graph
-from strategies import d_pasgd, k_gt, vrl_sgd
+from strategies import d_pasgd, k_gt
 from tests.oracles import tracking as oracle
+from tests.support.equal_weights import vrl_sgd
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate
 from tests.support.strategies.decentralized import PROBLEM, from_the_minimum, sent
 from tests.support.strategies.gaps import DIFFERENT, EXACT, gap

@@ -1,7 +1,7 @@
 import pytest
 
-from strategies import local_adam
 from tests.oracles.local_adam import local_adam as oracle
+from tests.support.equal_weights import local_adam
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 pytestmark = pytest.mark.extended

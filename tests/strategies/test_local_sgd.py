@@ -1,8 +1,8 @@
 import pytest
 
 from fedlocal.slots.inner import StepRate
-from strategies import local_sgd
 from tests.oracles import local_sgd as oracle
+from tests.support.equal_weights import local_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 PROBLEM = least_squares()

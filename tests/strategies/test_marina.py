@@ -4,8 +4,8 @@ import pytest
 from fedlocal import Clients
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.vectors.rng import Purpose, create_generator
-from strategies import marina
 from tests.oracles import shifted as oracle
+from tests.support.equal_weights import marina
 from tests.support.problems.least_squares import distance, linear_gradient, simulate
 from tests.support.strategies.shifted import (
     PROBLEM,

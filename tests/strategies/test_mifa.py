@@ -2,7 +2,8 @@ import numpy as np
 import pytest
 
 from fedlocal.slots.inner import ExponentialRate
-from strategies import fedavg, mifa
+from strategies import fedavg
+from tests.support.equal_weights import mifa
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 pytestmark = pytest.mark.extended

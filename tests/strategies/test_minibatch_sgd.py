@@ -1,8 +1,8 @@
 import pytest
 
 from fedlocal.slots.inner import StepRate
-from strategies import minibatch_sgd
 from tests.oracles import minibatch_sgd as oracle
+from tests.support.equal_weights import minibatch_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 pytestmark = pytest.mark.extended

@@ -3,9 +3,9 @@ from functools import partial
 import pytest
 
 from fedlocal.builders.components import build_configured_strategy
-from strategies import muloco
 from tests.oracles.chunks import by_tensor, statistical
 from tests.oracles.low_communication import compressed_diloco, muon
+from tests.support.equal_weights import muloco
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 from tests.support.strategies_in_conf import composed
 

@@ -7,8 +7,9 @@ from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress import QSGD
 from fedlocal.slots.mixing import RandomPairs, as_graph, describe, spectral_gap
 from fedlocal.slots.outer import OuterSGD
-from strategies import ad_psgd, choco_sgd, d_psgd, diloco, noloco
+from strategies import ad_psgd, choco_sgd, d_psgd, noloco
 from tests.oracles import diloco_variants as oracle
+from tests.support.equal_weights import diloco
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 pytestmark = pytest.mark.extended

@@ -1,7 +1,7 @@
 import pytest
 
-from strategies import one_shot
 from tests.oracles import one_shot as oracle
+from tests.support.equal_weights import one_shot
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 pytestmark = pytest.mark.extended

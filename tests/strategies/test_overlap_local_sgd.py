@@ -3,8 +3,8 @@ import pytest
 
 from fedlocal import Clock
 from fedlocal.slots.compress import QSGD, Identity, TopK, error_feedback
-from strategies import overlap_local_sgd
 from tests.oracles import overlap_local_sgd as oracle
+from tests.support.equal_weights import overlap_local_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()

@@ -1,7 +1,7 @@
 import pytest
 
-from strategies import post_local_sgd
 from tests.oracles import post_local_sgd as oracle
+from tests.support.equal_weights import post_local_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()

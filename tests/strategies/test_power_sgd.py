@@ -2,8 +2,8 @@ import pytest
 
 from fedlocal.slots.compress import ErrorFeedback, Identity, PowerSGD
 from fedlocal.slots.inner import StepRate
-from strategies import minibatch_sgd, power_sgd
 from tests.oracles import power_sgd as oracle
+from tests.support.equal_weights import minibatch_sgd, power_sgd
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate
 from tests.support.problems.matrices import SHAPES, many_outputs
 

@@ -4,11 +4,9 @@ from scipy.sparse.csgraph import shortest_path
 
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.mixing import as_graph
-from strategies import (
-    minibatch_sgd,
-    relay_sgd,
-)
+from strategies import relay_sgd
 from tests.oracles import tracking as oracle
+from tests.support.equal_weights import minibatch_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.decentralized import (
     PROBLEM,

@@ -24,6 +24,7 @@ def test_follows_the_paper(tmp_path):
     data = f"dataset=npz dataset.path={tmp_path}/a.npz model=linear loss=squared_error"
     data += " model.bias=false"
     method = "strategy=ri_sgd strategy.mu=0.4 strategy.momentum=0.5 lr=0.05 H=4"
+    method += " strategy.weights=uniform"
     sim = build(
         compose(f"{data} {method} rounds={ROUNDS} batch_size=0 dtype=float64").cfg
     ).simulation

@@ -2,8 +2,8 @@ import numpy as np
 import pytest
 
 from fedlocal.slots.period import GeometricPeriod
-from strategies import scaffnew
 from tests.oracles import scaffnew as oracle
+from tests.support.equal_weights import scaffnew
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies_in_conf import strategy_of
 

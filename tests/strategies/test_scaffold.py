@@ -5,9 +5,9 @@ import pytest
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner import AdamW, Momentum, StepRate
 from fedlocal.slots.mixing import WeightedMean
-from strategies import scaffold
 from tests.oracles import scaffold as oracle
 from tests.support.choices import every_pair
+from tests.support.equal_weights import scaffold
 from tests.support.problems.least_squares import distance, least_squares, repeated_rows, simulate
 
 PROBLEM = least_squares()

@@ -9,8 +9,8 @@ import pytest
 from fedlocal.flower.user_app.strategy_checks import check_supports_user_loop
 from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.period import Epochs
-from strategies import scaffold
 from tests.support.choices import every_pair
+from tests.support.equal_weights import scaffold
 from tests.support.large_cohorts import as_if_large
 from tests.support.problems.least_squares import RUNTIMES, distance, repeated_rows, simulate
 

@@ -13,8 +13,8 @@ from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.mixing import Median, WeightedMean
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.sampling import Importance
-from strategies import scaffold
 from tests.support.choices import every_pair
+from tests.support.equal_weights import scaffold
 from tests.support.large_cohorts import as_if_large
 from tests.support.problems.least_squares import distance, least_squares, repeated_rows, simulate
 

@@ -3,8 +3,8 @@ import pytest
 from fedlocal.slots.compress import (
     Identity,
 )
-from strategies import scaffold, scallion
 from tests.oracles import shifted as oracle
+from tests.support.equal_weights import scaffold, scallion
 from tests.support.problems.least_squares import distance, simulate
 from tests.support.strategies.shifted import (
     PROBLEM,

@@ -22,7 +22,15 @@ from fedlocal.slots.compress import (
 )
 from fedlocal.slots.compress.shifted import ReceiverState, Shifted, ShiftedBroadcast
 from fedlocal.slots.correction import NoCorrection
-from strategies import diana, ef21, ef21_bc, local_sgd, marina, minibatch_sgd, scallion
+from tests.support.equal_weights import (
+    diana,
+    ef21,
+    ef21_bc,
+    local_sgd,
+    marina,
+    minibatch_sgd,
+    scallion,
+)
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.problems.ragged import simulation
 from tests.support.runs import final

@@ -1,8 +1,8 @@
 import pytest
 
 from fedlocal.slots.inner import StepRate
-from strategies import slowmo
 from tests.oracles import slowmo as oracle
+from tests.support.equal_weights import slowmo
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()

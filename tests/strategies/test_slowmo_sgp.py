@@ -6,12 +6,9 @@ import pytest
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.mixing import as_graph
 from fedlocal.slots.outer import OuterSGD
-from strategies import (
-    sgp,
-    slowmo,
-    slowmo_sgp,
-)
+from strategies import sgp, slowmo_sgp
 from tests.oracles import tracking as oracle
+from tests.support.equal_weights import slowmo
 from tests.support.problems.least_squares import distance, simulate
 from tests.support.strategies.decentralized import PROBLEM, RATE, sent
 from tests.support.strategies.gaps import EXACT, client_gap, gap

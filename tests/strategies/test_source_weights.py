@@ -13,6 +13,7 @@ from fedlocal.slots.compress import Identity, PowerSGD, TopK
 from fedlocal.slots.inner import ExponentialRate, StepRate
 from fedlocal.slots.sampling import RoundRobin
 from tests.support.source_results import CASES, GAPS, STORED
+from tests.support.strategies_in_conf import BY_EXAMPLES
 
 # The weights are stored with 13 decimals.
 ROUNDING = 1e-11
@@ -95,10 +96,11 @@ def flatten_network(network):
 def train_case(case):
     """Return fedlocal's final weights: [P] for the global model, or [K, P] for the clients'."""
     clients = build_clients(case.get("variant"))
+    strategy = getattr(strategies, case["strategy"])(**build_settings(case["arguments"]))
     result = fedlocal.simulate(
         build_network(case.get("variant")),
         clients,
-        getattr(strategies, case["strategy"])(**build_settings(case["arguments"])),
+        strategy.fill_weights("examples" if case["strategy"] in BY_EXAMPLES else "uniform"),
         rounds=case["rounds"],
         batch_size=0,
         client_test=clients,  # The sources train on all examples.

@@ -5,9 +5,9 @@ import pytest
 
 from fedlocal.builders.components import build_configured_strategy
 from fedlocal.slots.compress import BinMeans, ChunkedTopK, DecayedFeedback, Identity, TopK
-from strategies import diloco, sparse_loco
 from tests.oracles.chunks import by_tensor, statistical, top_of_chunks
 from tests.oracles.low_communication import adam, compressed_diloco
+from tests.support.equal_weights import diloco, sparse_loco
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 from tests.support.strategies_in_conf import composed
 

@@ -4,8 +4,8 @@ import torch
 
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress import RandomMask
-from strategies import diloco, sparta
 from tests.oracles import streaming as oracle
+from tests.support.equal_weights import diloco, sparta
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
 pytestmark = pytest.mark.extended

@@ -10,9 +10,9 @@ from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress import QSGD, ErrorFeedback, Fragments, TopK
 from fedlocal.slots.mixing.partial import PartialMean, restrict_to_mask
 from fedlocal.slots.period import ConstantPeriod
-from strategies import diloco, scaffold, streaming_diloco
 from tests.oracles import streaming as oracle
 from tests.support.choices import sample
+from tests.support.equal_weights import diloco, scaffold, streaming_diloco
 from tests.support.problems.least_squares import (
     RUNTIMES,
     distance,

@@ -3,8 +3,8 @@ from dataclasses import replace
 import pytest
 
 from fedlocal.slots.inner import LARS, AdamW, Momentum, StepRate
-from strategies import vrl_sgd
 from tests.oracles import vrl_sgd as oracle
+from tests.support.equal_weights import vrl_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()

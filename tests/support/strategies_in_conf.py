@@ -25,6 +25,12 @@ ALIASES = [*OF_FEDOPT, "ri_sgd"]
 NAMES = [name for name in FILES if name not in ("own", *SETTINGS, *ALIASES)]
 # They need a model with adapters: `tests.support.problems.ragged.model_for`.
 OF_ADAPTERS = ["ffa_lora", "flex_lora", "flora"]
+# Stored numbers of these have weights by examples, and those of all others equal weights.
+BY_EXAMPLES = """
+    apfl ditto fedadagrad fedadam fedala fedams fedasam fedavg fedavgm fedcm fedexp fedlesam fedlin
+    fednova fedopt fedprox fedsam fedyogi ffa_lora fine_tuned flex_lora flora hierarchical_fedavg
+    ifca mime mofedsam per_fedavg pfedme
+""".split()
 ANY_MODEL = [name for name in NAMES if name not in OF_ADAPTERS]
 
 
@@ -84,6 +90,11 @@ def strategy_of(name: str, *overrides: str) -> Strategy:
         if "ratio" in inside:
             inside.ratio = 0.3
     return configured(cfg)
+
+
+def state_weights(name: str, weights: str) -> list[str]:
+    """The override of the client weights, or none for a strategy without that setting."""
+    return [f"strategy.weights={weights}"] * ("weights" in options_of(name))
 
 
 def one_of_each(*slots: str, among: list[str] = NAMES) -> list[Any]:

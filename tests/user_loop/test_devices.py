@@ -9,8 +9,8 @@ import torch.distributed as dist
 from fedlocal import synchronize
 from fedlocal.slots.compress import QSGD
 from fedlocal.user_loop.groups import _choose_backend
-from strategies import cocod_sgd, double_compression, easgd, local_adam, vrl_sgd
 from tests.support import fake_cuda
+from tests.support.equal_weights import cocod_sgd, double_compression, easgd, local_adam, vrl_sgd
 from tests.support.user_loop import assert_equal, build_network, draw_batch, flatten, launch
 
 STRATEGIES = [

@@ -13,7 +13,8 @@ from torch.optim import SGD, AdamW, lr_scheduler
 
 import fedlocal
 from fedlocal import synchronize
-from strategies import cocod_sgd, d_pasgd, diloco, easgd, fednova, local_sgd, vrl_sgd
+from strategies import d_pasgd, fednova
+from tests.support.equal_weights import cocod_sgd, diloco, easgd, local_sgd, vrl_sgd
 from tests.support.user_loop import (
     PERIOD,
     STEPS,

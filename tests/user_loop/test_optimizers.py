@@ -9,7 +9,7 @@ from torch import nn
 from torch.optim import SGD, Adam, AdamW, Muon, SparseAdam
 
 from fedlocal import synchronize
-from strategies import diloco, local_adam, local_sgd, vrl_sgd
+from tests.support.equal_weights import diloco, local_adam, local_sgd, vrl_sgd
 from tests.support.user_loop import (
     PERIOD,
     STEPS,

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from fedlocal import synchronize
-from strategies import vrl_sgd
+from tests.support.equal_weights import vrl_sgd
 from tests.support.user_loop import Script, single_rank
 
 PROGRAM = """

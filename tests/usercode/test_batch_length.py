@@ -9,8 +9,9 @@ from torch.nn import functional as F
 
 from fedlocal import Evaluate, Vmapped, simulate
 from fedlocal.objective.checks.rowwise_check import is_output_batch_independent
-from strategies import local_sgd, mime
+from strategies import mime
 from tests.support.choices import sample
+from tests.support.equal_weights import local_sgd
 from tests.support.usercode import plain
 
 pytestmark = pytest.mark.extended

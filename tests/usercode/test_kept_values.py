@@ -10,7 +10,7 @@ from torch.nn import functional as F
 
 import fedlocal
 from fedlocal import Vmapped
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 
 torch.manual_seed(0)
 X, Y = torch.randn(40, 6), torch.randint(0, 3, (40,))

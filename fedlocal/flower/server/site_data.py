@@ -180,7 +180,10 @@ def explain_need_for_row_counts(sim: AnySimulation) -> str:
     counts = torch.tensor([1.0, 2.0])
     first, second = sim.strategy.mixing.weigh(counts, torch.ones_like(counts))
     if first != second and _has_per_client_state(sim):
-        return "the method's state is weighted by the row counts of all sites"
+        return (
+            "the method's state is weighted by the row counts of all sites, unless"
+            " strategy.weights=uniform"
+        )
     return ""
 
 

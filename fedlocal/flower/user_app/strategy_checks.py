@@ -11,7 +11,7 @@ from fedlocal.slots import Guarantee
 from fedlocal.slots.component import find_custom_components
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.compress.shifted import Shifted
-from fedlocal.slots.correction.chain import is_example_weighted
+from fedlocal.slots.correction.chain import is_example_weighted, needs_example_shares
 from fedlocal.slots.inner.base import SGD
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.slots.mixing.on_graph import has_per_client_control
@@ -30,6 +30,16 @@ _CLIENT_APP = "fedlocal's ClientApp (fedlocal.flower.client_app)"
 _SERVER_APP = "fedlocal's ServerApp (fedlocal.flower.server_app)"
 
 
+def fill_weights_for_user_app(strategy: Strategy) -> Strategy:
+    """Return a strategy with its default weights; equal ones if it needs all clients' sizes."""
+    if not isinstance(strategy, Strategy):
+        # `check_supports_user_loop` refuses it.
+        return strategy
+    filled = strategy.fill_weights()
+    needs_all_sizes = needs_example_shares(filled.correction, filled.mixing)
+    return strategy.fill_weights("uniform") if needs_all_sizes else filled
+
+
 def check_supports_user_loop(strategy: Strategy) -> None:
     """Raise ValueError if a strategy does not support a user's training loop."""
     check_runs_in_user_loop(strategy, on_client=_CLIENT_APP, on_server=_SERVER_APP)
@@ -40,9 +50,10 @@ def check_supports_user_loop(strategy: Strategy) -> None:
             " your loop sets its own learning rate; use fedlocal's ClientApp"
             " (fedlocal.flower.client_app)"
         )
-    if is_example_weighted(correction):
+    if needs_example_shares(correction, strategy.mixing):
+        component = correction if is_example_weighted(correction) else strategy.mixing
         raise ValueError(
-            f"{correction} needs the numbers of examples of all clients, which the server of your"
+            f"{component} needs the numbers of examples of all clients, which the server of your"
             " app does not know; use weights='uniform', or fedlocal's ServerApp"
             " (fedlocal.flower.server_app)"
         )

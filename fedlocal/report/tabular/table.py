@@ -37,6 +37,7 @@ MAX_SPACED_COLUMNS = 8
 _LATEX_MARKS = {
     "†": r"\dagger", "‡": r"\ddagger", "§": r"\S", "¶": r"\P", "◊": r"\diamond", "‖": r"\|",
     "⊗": r"\otimes", "○": r"\circ", "?": "?", "△": r"\triangle", "∅": r"\emptyset", "≈": r"\approx",
+    "≡": r"\equiv",
     "⊕": r"\oplus",
 }  # fmt: skip
 

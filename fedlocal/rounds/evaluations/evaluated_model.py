@@ -12,9 +12,11 @@ from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks
 from fedlocal.rounds.run_state import ClientState, RoundPlan, RunState, select_global_models
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion, Strategy, Timing
+from fedlocal.slots.mixing.base import is_mean_model_weighted
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.rows import LazyRows, SharedRows, accumulate_weighted_sum
 from fedlocal.vectors.running_sums import is_too_large_to_stack, split_row_indices
+from fedlocal.vectors.transfers import copy_to_device
 from fedlocal.vectors.trees import Tree, is_absent, is_present, take, tree_map
 
 
@@ -22,22 +24,35 @@ def compute_consensus_model(sim: Simulation, state: RunState) -> Tensor:
     """Return the consensus model [P]: the single model that represents the run in evaluations.
 
     This is the aggregation rule's output model, if the rule defines one; otherwise the shared
-    global model, or the mean of the honest clients' models.
+    global model, or the weighted mean of the honest clients' models.
     """
     output_model = sim.strategy.mixing.consensus(state.server.mixing, state.server.anchor)
     if output_model is not None and not sim.strategy.inner.averages:
         return output_model
     if not can_client_models_differ(sim, state):
         return state.server.anchor[0]
-    if isinstance(sim.population, DistributedPopulation) and has_per_client_models(sim):
-        return _all_reduce_mean_model(sim, state, sim.population.ranks)
     honest = sim.honest
     size = len(sim.start)
+    if isinstance(sim.population, DistributedPopulation) and has_per_client_models(sim):
+        return _all_reduce_mean_model(sim, state, sim.population.ranks)
     if not is_too_large_to_stack(len(honest), size):
-        return select_honest_rows(sim, compute_client_models(sim, state)).mean(0)
+        models = select_honest_rows(sim, compute_client_models(sim, state))
+        return _scale_by_weights(sim, models, honest).mean(0)
     models = compute_client_models_lazily(sim, state)
-    parts = ((rows, models[honest[rows]]) for rows in split_row_indices(len(honest), size))
+    parts = (
+        (rows, _scale_by_weights(sim, models[honest[rows]], honest[rows]))
+        for rows in split_row_indices(len(honest), size)
+    )
     return accumulate_weighted_sum(parts, sim.start.new_ones(len(honest))).mean(0)
+
+
+def _scale_by_weights(sim: Simulation, models: Tensor, clients: IntArray) -> Tensor:
+    """Scale the models [S, P] of `clients`, so that their plain mean is the weighted mean."""
+    if not is_mean_model_weighted(sim.strategy.mixing):
+        return models
+    factors = sim.weight_counts[clients] / sim.weight_counts[sim.honest].mean()
+    column = torch.as_tensor(factors[:, None], dtype=models.dtype)
+    return copy_to_device(column, models.device) * models
 
 
 def _all_reduce_mean_model(sim: Simulation, state: RunState, ranks: Ranks) -> Tensor:
@@ -50,7 +65,8 @@ def _all_reduce_mean_model(sim: Simulation, state: RunState, ranks: Ranks) -> Te
     total = widen_to_float32(torch.zeros_like(sim.start))
     if len(local_clients):
         for rows in split_row_indices(len(local_clients), len(total)):
-            total += models[local_clients[rows]].sum(0, dtype=total.dtype)
+            ids = local_clients[rows]
+            total += _scale_by_weights(sim, models[ids], ids).sum(0, dtype=total.dtype)
     return (ranks.all_reduce_sum(total) / len(sim.honest)).to(sim.start.dtype)
 
 

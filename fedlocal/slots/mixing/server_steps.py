@@ -1,28 +1,30 @@
 """Aggregation rules that step along a mean direction: of gradients, or of shifted messages."""
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, Self
 
 import torch
 from torch import Tensor
 
-from fedlocal.slots.capabilities import ReadsSums
+from fedlocal.slots.capabilities import ReadsSums, WeighsExamples
 from fedlocal.slots.component import Guarantee, Round, Switches
 from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.compress.shifted import Shifted, ShiftedBroadcast
 from fedlocal.slots.inner.base import InnerOptimiser
-from fedlocal.slots.mixing.base import Mixing
+from fedlocal.slots.mixing.base import Mixing, Weighted, Weights
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
 
 @dataclass(frozen=True)
-class GradientStep(Mixing, ReadsSums):
+class GradientStep(Weighted, ReadsSums):
     """Data-parallel aggregation: the server takes one optimizer step on the clients' mean gradient.
 
-    Clients upload gradients instead of model updates. Their weighted mean is the gradient of all
-    their mini-batches together. Any gradient clipping applies to this mean, and not to each client.
+    Clients upload gradients instead of model updates. With `weights="uniform"`, their mean is the
+    gradient of all their mini-batches together. With "examples", a client counts with its number of
+    training examples, whatever its batch size. Any gradient clipping applies to the mean, and not
+    to each client.
 
     Attributes:
         optimiser: The optimizer. The server keeps its state, and it uses the learning rate of the
@@ -43,10 +45,18 @@ class GradientStep(Mixing, ReadsSums):
     def init(self, x: Tensor, num_clients: int) -> Tree:
         return self.optimiser.init(x)
 
+    def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        if self.weights == "uniform":
+            return (info.weights,)
+        # The round has multiplied each weight by the number of targets in the client's batch.
+        shares = info.weights / info.batch_sizes
+        return (shares / shares.sum(),)
+
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        gradient = -weighted_mean(received, info.weights)
+        (weights,) = self.sum_weights(state, clients, info)
+        gradient = -weighted_mean(received, weights)
         if info.clip_norm is not None:
             # Turn an overflowing norm into NaN; infinity would clip the gradient to zero.
             norm = l2_norm(gradient).nan_to_num(torch.nan, posinf=torch.nan)
@@ -62,30 +72,18 @@ class PooledGradientStep(GradientStep, ReadsSums):
     A client's gradient is weighted by its number of training examples, whatever its batch size.
     """
 
-    def weigh(self, counts: Tensor, steps: Tensor) -> Tensor:
-        return counts / counts.sum()
-
-    def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        # The round has multiplied each weight by the number of targets in the client's batch.
-        shares = info.weights / info.batch_sizes
-        return (shares / shares.sum(),)
-
-    def mix(
-        self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
-    ) -> tuple[Tensor, Tree]:
-        (weights,) = self.sum_weights(state, clients, info)
-        return super().mix(state, anchor, received, clients, info._replace(weights=weights))
+    weights: Weights | None = field(default="examples", kw_only=True)
 
 
 @dataclass(frozen=True)
-class ShiftedMean(Mixing, ReadsSums):
+class ShiftedMean(Weighted, WeighsExamples, ReadsSums):
     """Aggregation for clients that upload compressed differences, as in DIANA and EF21.
 
     Each client keeps a running estimate of its update direction, called its shift, and sends only
     the difference from that estimate. The server moves the global model along the mean shift plus
     the mean of the received differences.
 
-    The server's state is h, the mean of all clients' shifts, [P].
+    The server's state is h, the weighted mean of all clients' shifts, [P].
 
     Attributes:
         uplink: The strategy's uplink compressor.
@@ -96,6 +94,7 @@ class ShiftedMean(Mixing, ReadsSums):
     lr: float = 1.0
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_number("server_lr", self.lr, "; 1.0 takes the mean", above=0)
 
     @property
@@ -110,13 +109,19 @@ class ShiftedMean(Mixing, ReadsSums):
         return torch.zeros_like(x)
 
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        return info.weights, torch.ones_like(info.weights)
+        if self.weights == "uniform":
+            return info.weights, torch.ones_like(info.weights)
+        return (info.weights,)
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        direction = state + weighted_mean(received, info.weights)
-        shift_change = self.uplink.rate_of(len(state)) * info.fraction * received.mean(0)
+        mean = weighted_mean(received, info.weights)
+        direction = state + mean
+        if self.weights == "uniform":
+            # The mean shift stays the plain mean, also under a sampling that reweights clients.
+            mean = received.mean(0)
+        shift_change = self.uplink.rate_of(len(state)) * info.fraction * mean
         update = self.lr * info.lr * info.steps.mean() * direction
         return update.unsqueeze(0), state + shift_change
 

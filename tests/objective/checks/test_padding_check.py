@@ -10,7 +10,7 @@ from torch.nn import functional as F
 
 from fedlocal import MAE, MSE, CrossEntropy, Evaluate, Huber, Vmapped, simulate
 from fedlocal.objective.losses import cross_entropy, squared_error
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 from tests.support.usercode import plain
 
 pytestmark = pytest.mark.extended

@@ -12,7 +12,8 @@ from torch.utils.checkpoint import checkpoint
 
 import fedlocal
 from fedlocal import Vmapped
-from strategies import ditto, local_sgd
+from strategies import ditto
+from tests.support.equal_weights import local_sgd
 from tests.support.usercode import plain
 from tests.support.usercode.writers import (
     Constrained,

@@ -16,8 +16,9 @@ from fedlocal import Vmapped, simulate
 from fedlocal.objective.randomness.random_ops import KeyedStream
 from fedlocal.objective.randomness.seeding import KeyedRandomMode
 from fedlocal.vectors.rng import Purpose, derive_step_seeds
-from strategies import local_sgd, mime
+from strategies import mime
 from tests.support.choices import sample
+from tests.support.equal_weights import local_sgd
 from tests.support.usercode import plain
 
 # torch says of some of its layers that it has no fast rule for many at once.

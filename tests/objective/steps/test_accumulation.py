@@ -9,7 +9,8 @@ from torch.nn import functional as F
 
 from fedlocal import MOON, CrossEntropy, ExamplePrivacy, Vmapped, simulate
 from fedlocal.models import gpt
-from strategies import adamw, fedsam, local_sgd, mime
+from strategies import fedsam, mime
+from tests.support.equal_weights import adamw, local_sgd
 
 pytestmark = pytest.mark.extended
 

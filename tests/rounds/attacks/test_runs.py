@@ -14,15 +14,8 @@ from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.runs.checkpoints.checkpoint import from_plain, to_plain
 from fedlocal.slots.compress import QSGD, TopK
-from strategies import (
-    choco_sgd,
-    cooperative_sgd,
-    d_psgd,
-    local_sgd,
-    overlap_local_sgd,
-    scaffold,
-    sgp,
-)
+from strategies import choco_sgd, cooperative_sgd, d_psgd, sgp
+from tests.support.equal_weights import local_sgd, overlap_local_sgd, scaffold
 from tests.support.problems.ragged import ragged_clients, small_model
 from tests.support.rounds.attacked_runs import (
     LOCAL_SGD,

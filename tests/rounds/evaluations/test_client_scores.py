@@ -16,7 +16,8 @@ from fedlocal.objective.objective import ModelOptions
 from fedlocal.rounds.evaluations.client_columns import average_extreme_decile
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.trainers import run_to_completion
-from strategies import choco_sgd, fedavg, local_sgd, vrl_sgd
+from strategies import choco_sgd, fedavg
+from tests.support.equal_weights import local_sgd, vrl_sgd
 from tests.support.flower.rig import Rig
 from tests.support.problems.ragged import SIZES, ragged_clients, small_model
 

@@ -12,7 +12,7 @@ import fedlocal
 from fedlocal import CrossEntropy
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.rounds.evaluations import model_outputs
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 
 V, T = 11, 5
 

@@ -14,17 +14,12 @@ from fedlocal.slots import Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.period import FixedTime
-from strategies import (
+from strategies import d_psgd, fedlin, fedopt, fedprox, ifca, mime
+from tests.support.equal_weights import (
     async_local_sgd,
-    d_psgd,
     double_compression,
     easgd,
-    fedlin,
-    fedopt,
-    fedprox,
-    ifca,
     local_sgd,
-    mime,
     scaffold,
     slowmo,
     vrl_sgd,

@@ -6,7 +6,7 @@ import pytest
 from fedlocal import Clock, Deadline, DropOut, Evaluate
 from fedlocal.rounds.extensions.columns import DIAGNOSTIC_COLUMNS, resolve_diagnostic_names
 from fedlocal.slots.compress import TopK
-from strategies import double_compression, easgd, local_sgd, overlap_local_sgd
+from tests.support.equal_weights import double_compression, easgd, local_sgd, overlap_local_sgd
 from tests.support.problems.least_squares import (
     RUNTIMES,
     constant_gradients,

@@ -14,17 +14,14 @@ from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.runs.trainers import run_to_completion
 from fedlocal.utils.files.folder_lock import lock_folder
-from strategies import (
+from strategies import choco_sgd, fedopt, mime, sparq_sgd
+from tests.support.equal_weights import (
     async_local_sgd,
-    choco_sgd,
     double_compression,
-    fedopt,
     local_sgd,
-    mime,
     minibatch_sgd,
     scaffold,
     slowmo,
-    sparq_sgd,
     vrl_sgd,
 )
 from tests.support.flower.rig import Rig

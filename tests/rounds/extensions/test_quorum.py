@@ -8,7 +8,8 @@ import torch
 
 from fedlocal import ClientPrivacy, Clock, Deadline, DropOut
 from fedlocal.slots.period import BySpeed, FixedTime, GapSet, Quorum
-from strategies import fedbuff, local_sgd, vrl_sgd
+from strategies import fedbuff
+from tests.support.equal_weights import local_sgd, vrl_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 pytestmark = pytest.mark.extended

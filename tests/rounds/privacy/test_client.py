@@ -21,7 +21,8 @@ from fedlocal.slots.sampling import (
     RoundRobin,
     UniformSampling,
 )
-from strategies import feddyn, fednova, local_sgd, mime, scaffold, slowmo
+from strategies import fednova, mime
+from tests.support.equal_weights import feddyn, local_sgd, scaffold, slowmo
 from tests.support.problems.least_squares import least_squares, leaves, simulate
 
 pytest.importorskip("dp_accounting")

@@ -31,7 +31,8 @@ from fedlocal.rounds.privacy.example import LocalBatches
 from fedlocal.rounds.privacy.randomness import find_restart_cause
 from fedlocal.slots import Correction
 from fedlocal.vectors.rng import draw_secret_key
-from strategies import anytime_minibatch, ditto, fedala, local_sgd, mime, scaffold
+from strategies import anytime_minibatch, ditto, fedala, mime
+from tests.support.equal_weights import local_sgd, scaffold
 
 pytest.importorskip("dp_accounting")
 

@@ -88,10 +88,12 @@ def test_the_noise_of_the_model_has_one_draw_for_each_binary_one():
 
 def test_without_noise_it_is_the_method_in_turns():
     options = {"participation": 0.4, "sampling": None}
-    private = simulate(PROBLEM, local_sgd(0.05, 4), 5, privacy=TreePrivacy(1e9, 0), **options)
+    private = simulate(
+        PROBLEM, local_sgd(0.05, 4, weights="uniform"), 5, privacy=TreePrivacy(1e9, 0), **options
+    )
 
     options["sampling"] = RoundRobin()
-    plain = simulate(PROBLEM, local_sgd(0.05, 4), 5, **options)
+    plain = simulate(PROBLEM, local_sgd(0.05, 4, weights="uniform"), 5, **options)
     assert torch.equal(private.params, plain.params)
 
 

@@ -127,7 +127,7 @@ def test_a_part_sees_the_loss_as_those_before_it_leave_it():
     decay, flat = WeightDecay(0.1), SharpnessAware(0.2)
     ends = []
     for parts in ((decay, flat), (flat, decay)):
-        strategy = replace(local_sgd(LR, 1), correction=Chain(*parts))
+        strategy = replace(local_sgd(LR, 1, weights="uniform"), correction=Chain(*parts))
         result = simulate(PROBLEM, strategy, 1)
         models = []
         for gradient in PROBLEM.gradients:

@@ -8,11 +8,11 @@ from fedlocal.slots import ParamSpec
 from fedlocal.slots.compress import ErrorFeedback, ScaledSign, TopK
 from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.correction.drift import find_damped_form
-from strategies import scaffold, vrl_sgd
 from strategies.scaffold import ControlVariates
 from strategies.vrl_sgd import DriftCorrection
 from tests.oracles.compressors import top_k
 from tests.oracles.scaffold import compressed_scaffold
+from tests.support.equal_weights import scaffold, vrl_sgd
 from tests.support.large_cohorts import as_if_large
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
@@ -58,14 +58,14 @@ def test_a_stated_rate_stays(build, rate):
 
 @pytest.mark.parametrize(("build", "own"), [(vrl_sgd, OwnDrift), (scaffold, OwnVariates)])
 def test_a_rate_of_one_has_the_bits_of_a_users_subclass(build, own):
-    stated = replace(build(0.05, 2, drift_rate=1), uplink=SPARSE)
+    stated = replace(build(0.05, 2, weights="uniform", drift_rate=1), uplink=SPARSE)
     subclassed = replace(stated, correction=own())
     assert torch.equal(simulate(PROBLEM, stated, 4).params, simulate(PROBLEM, subclassed, 4).params)
 
 
 @pytest.mark.parametrize(("build", "own"), [(vrl_sgd, OwnDrift), (scaffold, OwnVariates)])
 def test_a_users_subclass_follows_a_stated_rate(build, own):
-    stated = replace(build(0.05, 2, drift_rate=0.5), uplink=SPARSE)
+    stated = replace(build(0.05, 2, weights="uniform", drift_rate=0.5), uplink=SPARSE)
     subclassed = replace(stated, correction=own(drift_rate=0.5))
     assert torch.equal(simulate(PROBLEM, stated, 4).params, simulate(PROBLEM, subclassed, 4).params)
 

@@ -36,14 +36,16 @@ def test_follows_the_oracle(runtime):
 
 @pytest.mark.parametrize(("stated", "rate"), [(None, 1), (0.3, 0.3)])
 def test_a_chain_with_a_dense_uplink_follows_the_oracle(stated, rate):
-    strategy = vrl_sgd(0.05, 2, drift_rate=stated, uplink=Identity(), downlink=TENTH)
+    strategy = vrl_sgd(
+        0.05, 2, drift_rate=stated, uplink=Identity(), downlink=TENTH, weights="uniform"
+    )
     strategy = replace(strategy, correction=Chain(Proximal(0.0), strategy.correction))
     x = run_oracle([0.05] * 5, identity, rate)
     assert distance(simulate(PROBLEM, strategy, 5).params, x) < 1e-12
 
 
 def test_rounds_at_a_learning_rate_of_zero_only_send_the_residuals():
-    strategy = vrl_sgd(StepRate(0.05, {2: 0.0}), 2, **BOTH_WAYS)
+    strategy = vrl_sgd(StepRate(0.05, {2: 0.0}), 2, **BOTH_WAYS, weights="uniform")
     x = run_oracle([0.05, 0.05, 0, 0], top_k(0.1), 0.1)
     assert distance(simulate(PROBLEM, strategy, 4).params, x) < 1e-12
 

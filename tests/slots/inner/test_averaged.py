@@ -9,7 +9,7 @@ import torch
 
 from fedlocal.slots.inner import SGD, Momentum, WeightedIterate, stich_rate
 from fedlocal.slots.period import Epochs
-from strategies import local_sgd, post_local_sgd, slowmo
+from tests.support.equal_weights import local_sgd, post_local_sgd, slowmo
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()

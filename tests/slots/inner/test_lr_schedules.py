@@ -21,7 +21,7 @@ from fedlocal.slots.inner import (
     step_rate,
     stich_rate,
 )
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 BY_ROUND = [

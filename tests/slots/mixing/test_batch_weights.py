@@ -8,7 +8,7 @@ from torch import nn
 
 import fedlocal
 from fedlocal.slots.mixing import Mixing, WeightedMean
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 
 pytestmark = pytest.mark.extended
 

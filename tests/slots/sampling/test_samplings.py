@@ -33,7 +33,8 @@ from fedlocal.slots.sampling.adaptive import (
     compute_straggler_penalty,
 )
 from fedlocal.vectors.trees import leaves
-from strategies import async_local_sgd, fedavg, local_sgd, slowmo, vrl_sgd
+from strategies import fedavg
+from tests.support.equal_weights import async_local_sgd, local_sgd, slowmo, vrl_sgd
 from tests.support.problems import ragged
 from tests.support.problems.least_squares import (
     RUNTIMES,

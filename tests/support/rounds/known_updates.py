@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 from tests.support.problems.least_squares import constant_gradients, mean_output, simulate
 
 # Section 2 of the reference examples: six honest clients.
