@@ -21,6 +21,7 @@ from fedlocal.jobs.run_files import write_initial_files, write_run_results
 from fedlocal.jobs.stored_settings import resolve_settings
 from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.migrations.rules import SPLIT_RULE
+from fedlocal.report.disclosure import PUBLIC_SETS
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
@@ -206,6 +207,8 @@ def _run_locked_job(
         origin = origin._replace(superseded_rules=[SPLIT_RULE])
         metadata = metadata | {"superseded_rules": origin.superseded_rules}
     metadata = metadata | {"used": fill_step_counts(metadata["used"], job.simulation)}
+    if job.public_sets is not None:
+        metadata[PUBLIC_SETS] = [*job.public_sets]
     auto_set_thread_count(job.simulation)
     with forward_setup_errors_to_ranks(job.simulation):
         if not (folder / ORIGIN).exists():

@@ -181,6 +181,7 @@ class Report:
         groups = self.displayed_groups
         keys = self.split_keys(groups)
         return [
+            *run_notes.note_exact_measurements(self.runs),
             *describe_reading(self.options.point, self.options.last),
             *note_gaps(self.options.gaps, [*self.groups, *self.empty_rows]),
             *run_notes.note_grown_losses(self.runs),

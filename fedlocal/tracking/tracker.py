@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Protocol
 
 from fedlocal.migrations import FORMAT, upgrade
+from fedlocal.report.disclosure import PUBLIC_SETS, select_public_values
 from fedlocal.report.runs import read_rows
 from fedlocal.utils.files.run_layout import METRICS_CSV, TRACKING_IDS
 from fedlocal.utils.files.writing import delete_file, write_atomically
@@ -22,14 +23,6 @@ CONFIG_LABEL = "config_label"
 FULL_NAME = "full_name"
 # Characters of a group in W&B. MLflow takes 250 for a name.
 MAX_NAME_LENGTH = 128
-
-# Key in the configuration that trackers get: the evaluation sets whose scores they may receive.
-PUBLIC_SETS = "public_sets"
-# Entries of a row or a summary that follow from the settings and the noisy model alone.
-_SAFE_KEYS = (
-    "round", "epsilon", "privacy", "name", "overrides", "choices", "config", "versions", "seed",
-    "num_parameters", "params_sha256",
-)  # fmt: skip
 
 
 class Tracker(Protocol):
@@ -146,9 +139,7 @@ def select_disclosed(values: dict[str, Any], config: Mapping[str, Any]) -> dict[
     """Return those entries of a row or a summary that the run's trackers may receive."""
     if not is_restricted(config):
         return values
-    sets = config["privacy"][PUBLIC_SETS]
-    scores = tuple(f"{prefix}{name}_" for name in sets for prefix in ("", "best_"))
-    return {key: one for key, one in values.items() if key in _SAFE_KEYS or key.startswith(scores)}
+    return select_public_values(values, config["privacy"][PUBLIC_SETS])
 
 
 def read_metrics_before_resume(

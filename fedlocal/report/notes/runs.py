@@ -7,6 +7,7 @@ from typing import Any
 from fedlocal.migrations.rules import LOST_CLIENTS_RULE, RULES
 from fedlocal.report.analysis.clocks import has_measured_seconds
 from fedlocal.report.analysis.predictions import list_runs_without_predictions, read_run_predictions
+from fedlocal.report.disclosure import is_private_run, protects_clients
 from fedlocal.report.names import DisplayNames
 from fedlocal.report.runs import FinishedRun, is_read_at_end, is_unfinished, name_runs
 from fedlocal.report.selection.groups import Caveat, Group, has_grown_loss, list_runs
@@ -29,7 +30,6 @@ from fedlocal.runs.record.record import (
 )
 from fedlocal.runs.warnings_file import read_warnings
 from fedlocal.utils.files.run_layout import ORIGIN, WARNINGS
-from fedlocal.utils.flat_config import uses_differential_privacy
 from fedlocal.utils.run_warnings import LOG_CATEGORY
 from fedlocal.utils.text import format_count
 
@@ -197,10 +197,13 @@ def note_privacy_cost_of_choice(runs: Sequence[FinishedRun]) -> Iterator[str]:
         )
 
 
-def is_private_run(run: FinishedRun) -> bool:
-    """Return whether a run, finished or not, uses differential privacy."""
-    config = run.summary.get("config") or {}
-    return bool(run.summary.get("privacy")) or uses_differential_privacy(config)
+def note_exact_measurements(runs: Sequence[FinishedRun]) -> Iterator[str]:
+    """Yield the mark of a table that has private runs."""
+    if any(map(protects_clients, runs)):
+        yield (
+            "not private: epsilon does not cover this table, which has exact measurements of the"
+            " clients; fedlocal-report --html writes a page without them"
+        )
 
 
 def list_warnings(runs: Sequence[FinishedRun]) -> list[str]:

@@ -29,9 +29,9 @@ from fedlocal.report.analysis.results import (
 )
 from fedlocal.report.analysis.tuning import collect_choice_caveats, is_test_metric, list_criteria
 from fedlocal.report.choices import Choice, Criterion, Trial
+from fedlocal.report.disclosure import is_private_run
 from fedlocal.report.names import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.notes.protocols import note_implied_keys, note_repeated_groups
-from fedlocal.report.notes.runs import is_private_run
 from fedlocal.report.report import Report
 from fedlocal.report.selection.columns import (
     ComparisonKeys,

@@ -23,6 +23,8 @@ from fedlocal import ClientPrivacy, ExamplePrivacy, TreePrivacy
 from fedlocal.builders.run import build
 from fedlocal.migrations import upgrade
 from fedlocal.objective.randomness.random_ops import KeyedStream
+from fedlocal.report.command import main as report
+from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.base import PrivateMethod
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import sample_cohort
@@ -319,3 +321,44 @@ def test_the_sites_own_data_take_no_seed(tmp_path):
     lab = Lab(tmp_path)
     with pytest.raises(Exception, match=r"privacy.seed marks a repeatable simulation"):
         lab.run("privacy=client privacy.seed=0")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "",
+        "faults=dropout faults.probability=0.8",
+        "deadline=drop deadline.seconds=1e-9",
+    ],
+)
+def test_the_count_of_steps_does_not_tell_whether_anyone_took_part(cli, here, line):
+    given = f"{RUN} participation=0.05 rounds=12 H=2 privacy=client hydra.run.dir=run {line}"
+    assert cli(*given.split()).code == 0
+    assert [row["local_steps"] for row in read_rows(Path("run"))] == [*range(2, 26, 2)]
+
+
+def test_a_message_to_a_site_says_nothing_of_the_others(tmp_path):
+    lab = Lab(tmp_path)
+    lab.run("rounds=6 privacy=client privacy.delta=1e-6 participation=0.6")
+    heads = (one.content.config_records.get("pact", {}) for one in lab.messages)
+    requests = [head for head in heads if head.get("round") and head["steps"]]
+    assert {len(head["invited"]) for head in requests} == {1}
+    assert len({head["first-step"] / head["round"] for head in requests}) == 1
+
+
+def test_a_page_with_a_private_run_has_only_what_trackers_get(cli, here):
+    pytest.importorskip("plotly")
+    x, y = np.random.default_rng(0).normal(size=(80, 3)), np.arange(80) % 2
+    np.savez("d.npz", x_train=x[:60], y_train=y[:60], x_test=x[60:], y_test=y[60:])
+    line = f"{RUN} K=4 dataset=npz dataset.path=d.npz dataset.validation_fraction=0.2"
+    for name, more in ("secret", "privacy=client"), ("open", "privacy=client privacy.seed=0"):
+        assert cli(*f"{line} {more} hydra.run.dir={name}".split()).code == 0
+    exact = 'id="partitions"', "validation loss", "train loss", "megabytes", "local steps"
+    for folders in ["open"], ["secret"], ["open", "secret"]:
+        report([*folders, "--html", "--out", "out"])
+        page = Path("out/report.html").read_text().partition("<script>")[0]
+        is_private = "secret" in folders
+        assert "test loss" in page and "epsilon" in page
+        assert {word in page for word in exact} == {not is_private}
+        table = Path("out/summary.md").read_text()
+        assert "validation loss" in table and ("not private" in table) == is_private
