@@ -33,6 +33,7 @@ from fedlocal.user_loop.optimizer import (
     get_proximal_weight,
 )
 from fedlocal.user_loop.requirements import check_strategy, find_whole_model_component
+from fedlocal.user_loop.weight_changes import WeightChanges
 from fedlocal.user_loop.worker import (
     Worker,
     export_tree,
@@ -123,6 +124,7 @@ class Synchronizer:
         # Why the loop cannot continue now; "" if it can.
         self._obstacle = ""
         self._is_finished = False
+        self._changes = WeightChanges(worker.model)
         self._begin_round(0, RoundSteps())
         self._remember_weights()
         if worker.groups.everyone.rank == 0:
@@ -160,23 +162,28 @@ class Synchronizer:
                 raise ValueError(f"{self._period} reads the loss; call sync.step(loss)")
             self._steps.loss_sum += float(loss.detach() if isinstance(loss, Tensor) else loss)
         self._steps.add(self._pop_step_settings(), self._proximal_weight)
-        if len(self._steps.rates) < self._planned_steps:
-            return False
-        with _communicate():
-            self._end_round(self._agree(Call.step))
-            self._worker.send_early()
-        return True
+        ends_round = len(self._steps.rates) >= self._planned_steps
+        if ends_round:
+            with _communicate():
+                self._end_round(self._agree(Call.step))
+                self._worker.send_early()
+        self._changes.note_step_end()
+        return ends_round
 
     def finish(self) -> None:
         """End a partial round, and leave the global model in the model of every rank.
 
         The optimizer and DDP then work as they did before `synchronize`.
+
+        Raises:
+            RuntimeError: The script has loaded other weights since its last step.
         """
         if self._is_finished:
             return
         self._check_can_train("finish")
         self._check_no_step_pending()
         self._check_weights_unchanged()
+        self._changes.check_unchanged()
         with _communicate():
             common = self._agree(Call.finish)
             if self._steps.rates:
@@ -297,6 +304,7 @@ class Synchronizer:
         if self._obstacle:
             raise RuntimeError(f"the optimizer cannot take a step {self._obstacle}")
         self._check_weights_unchanged()
+        self._changes.note_step_start()
         self._worker.optimizer.check_settings()
         for parameter, gradient in self._worker.compute_corrected_gradients():
             self._observers[0].replace_gradient(parameter, gradient)
@@ -318,6 +326,7 @@ class Synchronizer:
         trained = self._worker.model.trained.values()
         self._initial_checksum: Tensor | None = compute_checksum(trained)
         self._have_weights_changed: Tensor | None = None
+        self._changes.reset()
 
     def _check_weights_unchanged(self) -> None:
         """Check that the weights have not changed before the first step.

@@ -66,7 +66,7 @@ def with_option(**options):
         ({"strategy": strategies.adacomm(unit="seconds")}, "counts epochs or seconds"),
         ({"strategy": strategies.adacomm(loss="train_loss")}, "reads train_loss"),
         ({"strategy": strategies.streaming_diloco(delay=1)}, "use delay=0"),
-        ({"strategy": strategies.fedavg()}, "number of examples as examples="),
+        ({"strategy": strategies.fedavg(weights="examples")}, "number of examples as examples="),
         ({"examples": 0}, "examples must be"),
         ({"build_optimizer": Adam}, "needs SGD with one learning rate, but Adam does not take"),
         ({"build_optimizer": build_two_rates}, "has several learning rates"),
@@ -297,3 +297,45 @@ def lose_a_rank():
 def test_the_timeout_of_the_users_group_applies(tmp_path):
     cause, _ = launch(2, tmp_path, lose_a_rank)
     assert "Timed out waiting 5000ms" in cause
+
+
+def assign_data(model, weights):
+    for name, parameter in model.named_parameters():
+        parameter.data = weights[name]
+
+
+def load_one_tensor(model, weights):
+    name, parameter = [*model.named_parameters()][-1]
+    parameter.data.copy_(weights[name])
+
+
+@pytest.mark.parametrize("steps", [1, 3, 4])
+@pytest.mark.parametrize("load", [nn.Module.load_state_dict, assign_data, load_one_tensor])
+def test_finish_refuses_to_replace_loaded_weights(rank, load, steps):
+    sync, model, optimizer = start()
+    earlier = deepcopy(model.state_dict())
+    for _ in range(steps):
+        take_step(model, optimizer)
+        sync.step()
+    trained = deepcopy(model.state_dict())
+    load(model, earlier)
+    loaded = flatten(model).clone()
+    with pytest.raises(RuntimeError, match=r"call sync\.finish\(\) before you load weights"):
+        sync.finish()
+    assert torch.equal(flatten(model), loaded)
+    # Weights that were only swapped in for an evaluation are no obstacle.
+    model.load_state_dict(trained)
+    with sync.global_model():
+        pass
+    sync.finish()
+
+
+def test_finish_only_warns_if_the_script_changes_weights_after_every_step(rank):
+    sync, model, optimizer = start()
+    for _ in range(4):
+        take_step(model, optimizer)
+        sync.step()
+        for parameter in model.parameters():
+            parameter.data.mul_(0.9)
+    with pytest.warns(UserWarning, match=r"clip weights before sync\.step"):
+        sync.finish()
