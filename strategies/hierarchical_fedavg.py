@@ -18,6 +18,8 @@ Differences from the paper, in which all clients participate in every round:
 - A round in which no update arrives does not count toward `global_every`.
 - The model of the last global aggregation is evaluated, because no server holds a newer global
   model. With one region, that region's model is evaluated.
+- A run whose last round is inside a cycle ends with one more global aggregation, which a longer
+  run does not have.
 """
 
 from collections.abc import Sequence
@@ -86,6 +88,11 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
 
     def consensus(self, state: RegionsState, anchor: Tensor) -> Tensor:
         return state.model if len(state.rows) > 1 else anchor[0]
+
+    def close_cycle(self, state: RegionsState, anchor: Tensor) -> Tensor | None:
+        if len(state.rows) == 1 or not state.weights.any():
+            return None
+        return state.weights / state.weights.sum() @ anchor[state.rows]
 
     def sum_weights(self, state: RegionsState, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
         return _build_region_weight_matrix(state, clients, info).unbind()

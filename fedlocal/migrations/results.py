@@ -37,7 +37,7 @@ _ERROR_POWERS = {"fedlocal.MeanAbsoluteError": 1, "fedlocal.MeanSquaredError": 2
 _FILLING_SCHEMES = ("classes_per_client", "dirichlet", "niid_bench", "quantity")
 _FILE_UNITS = "_file_units"
 # The first release of each format whose number is not that of the release.
-_FIRST_RELEASES = {6: (0, 7), 7: (0, 8), 8: (0, 11)}
+_FIRST_RELEASES = {6: (0, 7), 7: (0, 8), 8: (0, 11), 9: (0, 12)}
 
 
 def verify_summary(path: Path) -> None:

@@ -55,8 +55,8 @@ def predict(
     """Apply the model that a run trained on a table or on images to new rows or image files.
 
     The rows get the same preprocessing as the training examples: imputation, encoding and scaling,
-    with the same missing-value codes and units. An unfinished run has the model that it would have
-    if it had ended at its last checkpoint.
+    with the same missing-value codes and units. For an unfinished run, the rounds up to its last
+    checkpoint count.
 
     Args:
         folder: The run folder, or `models/RUN` in the folder of a site of a deployment.

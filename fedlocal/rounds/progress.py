@@ -6,19 +6,29 @@ from typing import NamedTuple, Protocol
 
 from fedlocal.rounds.cohorts.client_table import ClientTable
 from fedlocal.rounds.evaluations.state_scores import get_evaluation_column_directions
+from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.goal import Goal, KeepBest
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.vectors.rows import materialize_shared_rows
+from fedlocal.vectors.trees import Tree, is_absent, is_present
 
 
 class BestRound(NamedTuple):
-    """The best value of a metric so far, and the state of the run after that round."""
+    """The best round so far.
+
+    Attributes:
+        value: Its value of the metric.
+        state: The state of the run after it.
+        replaced: The best earlier round if this one has a `closing_model`, which a longer run
+            lacks; otherwise ().
+    """
 
     value: float
     state: RunState
+    replaced: Tree = ()
 
 
 class Progress(NamedTuple):
@@ -69,6 +79,47 @@ def backfill_history_columns(sim: Simulation, progress: Progress) -> Progress:
     )
 
 
+def choose_best_round(
+    criterion: KeepBest | None, best: BestRound | None, state: RunState, row: Row
+) -> BestRound | None:
+    """Return the better one of the best round so far and the one that has just finished.
+
+    On a tie the earlier round is kept. A round without a finite value is never the best.
+    """
+    if criterion is None:
+        # A resume may have dropped the criterion, and its round must not remain the run's model.
+        return None
+    value = row[criterion.column]
+    if value is None or not isfinite(value):
+        return best
+    if best is not None and (
+        value <= best.value if criterion.mode == "max" else value >= best.value
+    ):
+        return best
+    # The state of a `Method` has no such field.
+    is_closed = is_present(getattr(state, "closing_model", ()))
+    return BestRound(value, state, best if is_closed and best else ())
+
+
+def reopen_closed_run(sim: Simulation, progress: Progress) -> Progress:
+    """Return a stored progress as a longer run has it, without a closing aggregation."""
+    links = sim.find(RegionLinks)
+    if links is None or is_absent(progress.state.closing_model) or is_finished(sim, progress):
+        return progress
+    state, row, record = links.undo_closing(
+        sim, progress.state, progress.history[-1], progress.records[-1]
+    )
+    best = progress.best
+    if best is not None and best.state.round_index == state.round_index:
+        best = best.replaced or None
+    return progress._replace(
+        state=state,
+        history=[*progress.history[:-1], row],
+        records=[*progress.records[:-1], record],
+        best=choose_best_round(sim.keep_best, best, state, row),
+    )
+
+
 def has_wrong_best_round(criterion: KeepBest | None, progress: Progress) -> bool:
     """Return whether the kept round lacks the best value so far, as after a change of direction."""
     if criterion is None or progress.best is None:
@@ -114,10 +165,13 @@ def map_client_tables(
     would not ensure that, since a process that trains no client keeps its table.
     """
     state = progress.state
-    best = progress.best
     clients = function(state.clients)
-    if best is not None:
-        is_last = best.state.round_index == state.round_index
-        best_clients = clients if is_last else function(best.state.clients)
-        best = best._replace(state=best.state._replace(clients=best_clients))
+
+    def map_round(kept: BestRound) -> BestRound:
+        is_last = kept.state.round_index == state.round_index
+        table = clients if is_last else function(kept.state.clients)
+        replaced = kept.replaced and map_round(kept.replaced)
+        return BestRound(kept.value, kept.state._replace(clients=table), replaced)
+
+    best = progress.best and map_round(progress.best)
     return progress._replace(state=state._replace(clients=clients), best=best)

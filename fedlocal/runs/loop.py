@@ -4,7 +4,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from math import isfinite
 from time import perf_counter
 from typing import Any, NamedTuple
 
@@ -18,7 +17,7 @@ from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal, KeepBest, has_spent_budget
 from fedlocal.rounds.ledger import RoundRecord, append_record
 from fedlocal.rounds.metrics import Row, has_diverged_or_hit_limit, is_evaluation_due
-from fedlocal.rounds.progress import BestRound, Progress, is_finished
+from fedlocal.rounds.progress import Progress, choose_best_round, is_finished
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.result import Result
 from fedlocal.utils.machine.memory import LARGEST_BLOCK_BYTES, release_freed_memory
@@ -57,7 +56,7 @@ def run_rounds(
         state, row, record, executor = run.trainer.step(run.progress, free_old_states)
         _append_metrics(run.trainer, run.progress.history, row, state)
         append_record(run.progress.records, record)
-        best = _choose_best_round(settings.keep_best, run.progress.best, state, row)
+        best = choose_best_round(settings.keep_best, run.progress.best, state, row)
         run.progress = run.progress._replace(state=state, best=best, executor=executor)
         after_round(run.progress)
         if state.round_index % ROUNDS_PER_TRIM == 0:
@@ -128,26 +127,6 @@ def _drop_placeholder_columns(
             )
         for row in rows:
             row.pop(column, None)
-
-
-def _choose_best_round(
-    criterion: KeepBest | None, best: BestRound | None, state: State, row: Row
-) -> BestRound | None:
-    """Return the better one of the best round so far and the one that has just finished.
-
-    On a tie the earlier round is kept. A round without a finite value is never the best.
-    """
-    if criterion is None:
-        # A resume may have dropped the criterion, and its round must not remain the run's model.
-        return None
-    value = row[criterion.column]
-    if value is None or not isfinite(value):
-        return best
-    if best is not None and (
-        value <= best.value if criterion.mode == "max" else value >= best.value
-    ):
-        return best
-    return BestRound(value, state)
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,12 @@ from fedlocal.rounds.interfaces import Runner, SitePopulation
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row, evaluate_run_state
 from fedlocal.rounds.privacy.randomness import store_key
-from fedlocal.rounds.progress import Progress, backfill_history_columns, expand_deduplicated_tensors
+from fedlocal.rounds.progress import (
+    Progress,
+    backfill_history_columns,
+    expand_deduplicated_tensors,
+    reopen_closed_run,
+)
 from fedlocal.rounds.run_state import RunState, deduplicate_region_tensors
 from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.single_round import run_next_round
@@ -132,7 +137,9 @@ class SlotTrainer(Trainer):
         return evaluate_run_state(self.sim, state)
 
     def begin(self, stored: Progress | None = None) -> ActiveRun:
-        run = super().begin(stored and backfill_history_columns(self.sim, stored))
+        if stored is not None:
+            stored = reopen_closed_run(self.sim, backfill_history_columns(self.sim, stored))
+        run = super().begin(stored)
         if stored is None:
             state = store_key(run.progress.state, self.sim.privacy_key)
             run.progress = run.progress._replace(state=state)

@@ -109,7 +109,7 @@ def test_an_interrupted_run_of_a_release_is_reported(cli, here, name):
         ("strategy=per_fedavg", 1),
         ("strategy=ifca", 2),
         ("strategy=fedavg model.personal=['*bias']", 0),
-        ("strategy=hierarchical_fedavg strategy.regions=[0,1,1]", None),
+        ("strategy=hierarchical_fedavg strategy.regions=[0,1,1] strategy.global_every=3", None),
     ],
 )
 def test_predict_takes_the_last_checkpoint(stopped, cli, here, method, client):  # noqa: F811

@@ -5,7 +5,7 @@ from math import inf
 import numpy as np
 import pytest
 
-from fedlocal import Clock, Deadline, RegionClock, load_ledger, replay
+from fedlocal import Checkpointing, Clock, Deadline, Goal, RegionClock, load_ledger, replay
 from fedlocal.builders.run import build
 from fedlocal.rounds.clock import Trace
 from fedlocal.rounds.ledger import pack_records, save_ledger, unpack_records
@@ -39,12 +39,14 @@ def test_is_means_of_means(runtime, participation, regions, listed, weights):
     cohorts = [record.clients for record in result.ledger.records]
     sizes = PROBLEM.sizes if weights == "examples" else [1] * 5
     run = partial(oracle, PROBLEM.gradients, PROBLEM.start, 0.05, 4, listed, sizes, 3)
-    # The last global mean is that of the sixth round.
-    x, models = run(cohorts[:6])[0], run(cohorts)[1]
+    # The run ends inside a cycle, with a mean that the regions do not train on.
+    x, models = run(cohorts)
     assert distance(result.params, x) < 1e-12
     assert distance(result.server_state.anchor, [models[g] for g in listed]) < 1e-12
     for name in COLUMNS:
-        assert column(result, name) == [t // 3 * len(models) * SIZE for t in range(1, 9)]
+        assert column(result, name) == [
+            count * len(models) * SIZE for count in (0, 0, 1, 1, 1, 2, 2, 3)
+        ]
 
 
 @pytest.mark.extended
@@ -66,6 +68,41 @@ def test_one_region_or_a_global_mean_in_every_round_is_fedavg(participation, reg
 def test_no_model_is_evaluated_before_the_far_links_have_carried_it():
     losses = column(simulate(PROBLEM, hierarchical_fedavg(0.05, 4, 2, 3), 6), "train_loss")
     assert losses[0] == losses[1] > losses[2] == losses[3] == losses[4] > losses[5]
+
+
+@pytest.mark.parametrize("limit", [{}, {"goal": Goal("local_steps", 12)}], ids=["rounds", "budget"])
+def test_a_run_that_ends_inside_a_cycle_equals_one_with_a_shorter_cycle(limit, caplog):
+    given = {"participation": 0.6, "clock": RegionClock("exponential")}
+    cut = simulate(PROBLEM, hierarchical_fedavg(0.05, 4, 2, 5), 9 if limit else 3, **given, **limit)
+    whole = simulate(PROBLEM, hierarchical_fedavg(0.05, 4, 2, 3), 3, **given)
+    assert distance(cut.params, whole.params) < 1e-13 and "nothing has reached" not in caplog.text
+    for name in ("train_loss", "sim_seconds", *COLUMNS):
+        assert column(cut, name) == pytest.approx(column(whole, name), rel=1e-12)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(4))
+def test_an_extended_run_equals_the_longer_run(seed, tmp_path):
+    rng = np.random.default_rng(seed)
+    every = int(rng.integers(3, 6))
+    limits = np.cumsum(rng.integers(1, 4, 4)).tolist()
+    run = partial(
+        simulate,
+        PROBLEM,
+        hierarchical_fedavg(0.05, 2, 2, every),
+        participation=0.6,
+        clock=RegionClock("exponential"),
+        checkpoint=Checkpointing(1, keep=True, best="train_loss"),
+    )
+    assert any(rounds % every for rounds in limits[:-1])
+    for rounds in limits:
+        extended, whole = run(rounds, resume=tmp_path), run(rounds)
+        assert extended.params.equal(whole.params) and extended.last.params.equal(whole.last.params)
+        assert len(extended.best.history) == len(whole.best.history)
+        for row, other in zip(extended.history, whole.history, strict=True):
+            assert row | {"wall_seconds": 0} == other | {"wall_seconds": 0}
+        times = replay(extended.ledger, RegionClock("exponential"), 0)
+        assert times.tolist() == column(whole, "sim_seconds")
 
 
 def test_a_method_without_regions_says_that_it_ignores_their_links(caplog):

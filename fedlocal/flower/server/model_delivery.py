@@ -79,7 +79,7 @@ def deliver_models(
     # The sites keep no personal parts of earlier rounds.
     best = None if is_personal else progress.best
     selected = select_round(best.state.round_index, state.divergence) if best else None
-    source = best.state if best and selected else state
+    source: Any = best.state if best and selected else state
     closing = encode_run_end_notice(model_folder_name, is_finished, guarantee, selected)
     if isinstance(sim, MethodSimulation):
         nodes = sim.population

@@ -23,9 +23,11 @@ from fedlocal.vectors.trees import Tree, is_absent, is_present, take, tree_map
 def compute_consensus_model(sim: Simulation, state: RunState) -> Tensor:
     """Return the consensus model [P]: the single model that represents the run in evaluations.
 
-    This is the aggregation rule's output model, if the rule defines one; otherwise the shared
-    global model, or the weighted mean of the honest clients' models.
+    This is the model of a closing aggregation or the aggregation rule's output model, if there is
+    one; otherwise the shared global model, or the weighted mean of the honest clients' models.
     """
+    if is_present(state.closing_model):
+        return state.closing_model
     output_model = sim.strategy.mixing.consensus(state.server.mixing, state.server.anchor)
     if output_model is not None and not sim.strategy.inner.averages:
         return output_model

@@ -74,6 +74,13 @@ class InRegions(Mixing):
     def sent(self, state: Tree) -> Tensor:
         """Return how many messages each region has sent to the global server so far, [G]."""
 
+    def close_cycle(self, state: Tree, anchor: Tensor) -> Tensor | None:
+        """Return the model [P] of a synchronous run that ends here; None if it is `consensus`.
+
+        The run charges one more exchange of every region for it, and keeps `state` as it is.
+        """
+        return None
+
 
 class MixesRegions(ABC):
     """Mixin for hierarchical aggregation that can work on one model per region, not per client.
