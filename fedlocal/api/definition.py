@@ -180,9 +180,7 @@ class Algorithm:
         if isinstance(self.strategy, CustomMethod):
             return Goal().column
         # In a private run, no decision may depend on the clients' examples.
-        personal = (
-            has_client_tests and self.full_strategy.companion is not None and self.privacy is None
-        )
+        personal = has_client_tests and self.full_strategy.suits_clients and self.privacy is None
         return CLIENT_ACCURACY if personal else Goal().column
 
 

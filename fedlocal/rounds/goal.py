@@ -1,12 +1,15 @@
 """Target value of a metric, early stopping, or a budget of time, bytes or steps."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import isfinite
 from typing import Any, Literal, NamedTuple, get_args
 
 from fedlocal.rounds.evaluations.columns import infer_higher_is_better
 from fedlocal.utils.checks import check_number
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
 
 Mode = Literal["auto", "max", "min"]
 VALIDATION_ACCURACY = "validation_accuracy"
@@ -24,6 +27,8 @@ COST_FIELDS = {
 }
 # Key of the summary.
 COST_BUDGET = "cost_budget"
+# Prefixes of the columns that score a single model.
+_SINGLE_MODEL_PREFIXES = ("train_", "validation_", "test_")
 # Relative rounding error of summed seconds: ten rounds of 0.1 s add up to less than 1.
 _SECONDS_TOLERANCE = 1e-9
 
@@ -35,7 +40,7 @@ class Goal:
     Attributes:
         metric: The metric column to monitor. With `patience`, None uses validation_accuracy, or
             validation_loss without classes. Otherwise it uses client_accuracy_mean in a run that
-            evaluates personalized models in addition to the global model, or else test_accuracy.
+            evaluates personalized models, or else test_accuracy.
             With sim_seconds, uplink_bytes, downlink_bytes or local_steps, the target is a budget:
             the run ends with the round that reaches it.
         target: Value to reach. The summary reports the rounds, bytes and simulated seconds needed
@@ -222,6 +227,23 @@ def choose_selection_column(
             " held-out rows with evaluate.clients=true; that score is then too good"
         )
     return column
+
+
+def restrict_to_client_scores(goal: Goal, target_column: str) -> Goal:
+    """Return the goal of a run that has no global model, and reports its clients' scores instead.
+
+    No client need use the single model that other columns score, so they do not end the run.
+    `target_column` is the default metric of a plain target.
+    """
+    column = goal.metric or (target_column if goal.patience is None else VALIDATION_ACCURACY)
+    if not (goal.ends_run and column.startswith(_SINGLE_MODEL_PREFIXES)):
+        return goal
+    log.warning(
+        "this method has no global model, so the scores %s_* do not stop it; it takes its planned"
+        " length, unless goal.metric is one of the clients' scores, such as client_accuracy_mean",
+        column.partition("_")[0],
+    )
+    return replace(goal, stop=False, patience=None)
 
 
 class CostBudget(NamedTuple):

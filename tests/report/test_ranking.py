@@ -156,9 +156,18 @@ def test_another_target_warns_of_stopped_runs_and_enters_the_command(cli, here, 
 
 def test_a_run_without_the_targets_metric_is_not_said_to_have_another_target(cli, here, show):
     sweep = "-m model=logistic K=2 strategy=fedavg,local_only rounds=5 goal.target=0.2"
-    assert cli(*sweep.split(), "evaluate.clients=true", "hydra.sweep.dir=s").code == 0
+    assert cli(*sweep.split(), "goal.metric=test_accuracy", "hydra.sweep.dir=s").code == 0
     assert json.loads((here / "s/1/summary.json").read_text())["rounds_to_target"] is not None
     assert "another goal.target" not in show(folder=here / "s")
+
+
+def test_a_sweep_with_local_only_aims_at_the_clients_accuracy(cli, here):
+    sweep = "-m model=logistic K=2 strategy=fedavg,local_only rounds=5 goal.target=0.2"
+    assert cli(*sweep.split(), "hydra.sweep.dir=s").code == 0
+    for job in "01":
+        summary = json.loads((here / "s" / job / "summary.json").read_text())
+        assert summary["config"]["goal"]["metric"] == "client_accuracy_mean"
+        assert summary["rounds_to_target"] == 1
 
 
 def test_without_any_time_the_table_has_the_best_scores(tmp_path, show):

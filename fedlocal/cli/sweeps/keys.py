@@ -421,9 +421,9 @@ def _find_scoring(cfg: DictConfig) -> tuple[bool | None, bool | None]:
 
     The first is None if it would not, and no setting says so; the second without a plain target.
     """
-    has_companion, suits_clients = _inspect_method(cfg)
+    suits_clients = _suits_clients(cfg)
     stated, metric = select_value(cfg, _CLIENTS), select_value(cfg, _METRIC)
-    aims = metric == _CLIENT_ACCURACY if metric else has_companion and not cfg.get("privacy")
+    aims = metric == _CLIENT_ACCURACY if metric else suits_clients and not cfg.get("privacy")
     # Patience never selects on the clients' test examples by default.
     has_patience = bool(select_value(cfg, "goal.patience"))
     has_goal = select_value(cfg, "goal.target") is not None and not has_patience
@@ -433,11 +433,11 @@ def _find_scoring(cfg: DictConfig) -> tuple[bool | None, bool | None]:
 def is_personalized(cfg: DictConfig) -> bool:
     """Return whether the models of a job are meant for its clients' own examples."""
     has_parts = select_value(cfg, "model.personal") or cfg.model.buffers == "personal"
-    return bool(has_parts) or _inspect_method(cfg)[1]
+    return bool(has_parts) or _suits_clients(cfg)
 
 
-def _inspect_method(cfg: DictConfig) -> tuple[bool, bool]:
-    """Return whether a job has a companion, and whether it scores its clients by default."""
+def _suits_clients(cfg: DictConfig) -> bool:
+    """Return whether a job scores its clients by default."""
     import_libraries_and_freeze_gc()
     parts = []
     # The job reports its own error.
@@ -448,5 +448,4 @@ def _inspect_method(cfg: DictConfig) -> tuple[bool, bool]:
     companion = select_value(cfg, "companion._target_")
     has_companion = companion is not None and not companion.endswith(".nothing")
     has_companion |= any(getattr(part, "companion", None) is not None for part in parts)
-    suits_clients = any(getattr(part, "suits_clients", False) for part in parts)
-    return has_companion, has_companion or suits_clients
+    return has_companion or any(getattr(part, "suits_clients", False) for part in parts)

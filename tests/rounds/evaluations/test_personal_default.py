@@ -44,12 +44,14 @@ def simulation(overrides):
         ("strategy=ditto evaluate.clients=false", False, "test_accuracy"),
         ("strategy=ditto goal.metric=test_loss", True, "test_loss"),
         ("strategy=scaffold companion=ditto companion.pull=0.5", True, "client_accuracy_mean"),
+        ("strategy=local_only", True, "client_accuracy_mean"),
+        ("strategy=local_only evaluate.clients=false", False, "test_accuracy"),
         ("companion=none", False, "test_accuracy"),
         # A rule that is chosen beside the method counts like its own.
         (
             f"mixing=own mixing._target_={__name__}.Suited +mixing.weights=examples",
             True,
-            "test_accuracy",
+            "client_accuracy_mean",
         ),
     ],
 )
@@ -83,3 +85,28 @@ def test_the_clients_have_the_accuracy_of_their_own_models():
 def test_a_goal_without_values_is_refused():
     with pytest.raises(ConfigError, match="client_accuracy_mean is not defined for this dataset"):
         simulation(f"{HEAD} {CLIENTS} dataset=quadratic model=mlp goal.target=0.5")
+
+
+@pytest.mark.parametrize("method", ["local_only", "ifca"])
+@pytest.mark.parametrize(
+    ("goal", "rounds"),
+    [
+        ("goal.target=0.01", 1),
+        ("goal.metric=client_loss_mean goal.patience=1 goal.min_change=9", 2),
+        ("goal.metric=local_steps goal.target=10", 2),
+        ("goal.metric=test_accuracy goal.target=0.01 evaluate.clients=false", 1),
+        ("goal.metric=test_accuracy goal.target=0.01", 3),
+        ("goal.metric=train_loss goal.target=9", 3),
+        ("goal.patience=1 goal.min_change=9 dataset.validation_fraction=0.1", 3),
+    ],
+)
+def test_a_run_without_a_global_model_stops_only_on_reported_scores(caplog, method, goal, rounds):
+    sim = simulation(f"strategy={method} evaluate.every=1 {goal}")
+    assert len(run_to_completion(sim, initial_progress(sim)).history) == rounds
+    assert ("has no global model" in caplog.text) == (rounds == 3)
+    assert rounds < 3 or sim.keep_best is None
+
+
+def test_a_personalized_rule_with_one_model_stops_on_its_scores():
+    rule = f"mixing=own mixing._target_={__name__}.Suited +mixing.weights=examples"
+    assert simulation(f"{rule} goal.metric=test_loss goal.target=9").goal.ends_run
