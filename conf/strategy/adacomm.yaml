@@ -1,4 +1,4 @@
-# The period shrinks, so state steps for as many local steps as a run with a constant period.
+# The period shrinks, so the run has more rounds than steps / H.
 _target_: strategies.adacomm
 lr: ${lr}
 initial_period: ${H}   # local steps per round in the first block

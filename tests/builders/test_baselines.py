@@ -106,6 +106,10 @@ def test_a_sweep_says_what_it_cannot_match(line, said, baselines):
     assert said in "".join(baselines(f"strategy={line}")[1])
 
 
+def test_adacomm_takes_the_default_steps_like_its_baselines(baselines):
+    assert baselines("strategy=adacomm")[1] == []
+
+
 @pytest.mark.parametrize(
     "line", ["exponential", "step rate.at=[3,7]", "inverse_time", "cosine rate.rounds=12"]
 )

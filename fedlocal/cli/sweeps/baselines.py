@@ -20,7 +20,11 @@ from fedlocal.builders.client_optimizer import (
 from fedlocal.builders.components import build_user_method
 from fedlocal.builders.data import cache_datasets_across_jobs
 from fedlocal.builders.run import UNRECORDED, build
-from fedlocal.builders.run_length import count_planned_rounds, fit_default_horizon
+from fedlocal.builders.run_length import (
+    count_planned_rounds,
+    fill_stop_at_steps,
+    fit_default_horizon,
+)
 from fedlocal.cli.sweeps.sweep import Composer, Overrides
 from fedlocal.data.lazy.prefetch import prefetch_worker_scope
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
@@ -231,9 +235,12 @@ class _BaselineMatcher:
 
     def _describe_job(self, job: tuple[str, ...]) -> _JobTraining | None:
         """Return how a job trains; None if it is invalid, which the job itself reports."""
-        cfg = self._compose(select_own_overrides(job))
+        if (cfg := self._compose(select_own_overrides(job))) is None:
+            return None
         with suppress(Exception):
-            return None if cfg is None else _resolve_training_setup(cfg)
+            training = _resolve_training_setup(deepcopy(cfg))
+            fill_stop_at_steps(training.cfg, training.period)
+            return training
 
 
 def _states_rounds(job: Overrides) -> bool:
