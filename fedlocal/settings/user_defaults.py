@@ -46,13 +46,14 @@ def find_written_default(target: Callable[..., Any], name: str) -> Any:
         return _read_default(target, name)
     for cls in takewhile(lambda one: not is_fedlocal_module(one.__module__), target.__mro__):
         members = vars(cls)
+        default = _read_default(members["__init__"], name) if "__init__" in members else None
         # The constructor of a dataclass repeats the fields of its base classes.
         field = members.get("__dataclass_fields__", {}).get(name)
-        is_repeated = field is not None and name not in get_annotations(cls, format=Format.STRING)
-        default = _read_default(members["__init__"], name) if "__init__" in members else None
-        if default is not None and not (is_repeated and default == field.default):
+        is_repeated = field is not None and default is field.default
+        is_own = not is_repeated or name in get_annotations(cls, format=Format.STRING)
+        if default is not None and is_own:
             return default
-        if name in members:
+        if isinstance(members.get(name), int | float):
             return members[name]
     return None
 
