@@ -95,7 +95,8 @@ class FedlocalTraining(Training):
         return fedlocal.simulate(
             self.create_model(),
             self.clients,
-            strategy,
+            # The methods of torch take the plain mean.
+            strategy.fill_weights("uniform"),
             rounds,
             BATCH_SIZE,
             seed=self.seed,

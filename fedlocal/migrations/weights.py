@@ -122,11 +122,13 @@ def _state_default_weights(files: Mapping[str, str]) -> dict[str, str]:
     return stated
 
 
-def _add_equal_weights(origin: Content) -> Content:
-    strategy = origin["config"].get("strategy") or {}
-    if strategy.get("_target_") not in (f"strategies.{name}" for name in _WITHOUT_SETTING):
-        return origin
-    return origin | {"config": origin["config"] | {"strategy": strategy | {"weights": "uniform"}}}
+def _add_equal_weights(stored: Content) -> Content:
+    # `Result.save` stores labels as `config`.
+    strategy = stored.get("config", {}).get("strategy")
+    targets = [f"strategies.{name}" for name in _WITHOUT_SETTING]
+    if not isinstance(strategy, dict) or strategy.get("_target_") not in targets:
+        return stored
+    return stored | {"config": stored["config"] | {"strategy": strategy | {"weights": "uniform"}}}
 
 
 def _describe_equal_weights(state: Content) -> Content:
@@ -137,6 +139,7 @@ def _describe_equal_weights(state: Content) -> Content:
 
 STEPS = (
     ("origin", 9, _add_equal_weights),
+    ("summary", 9, _add_equal_weights),
     ("stored_conf", 9, lambda stored: stored | {"files": _state_default_weights(stored["files"])}),
     ("synchronize", 9, _describe_equal_weights),
 )

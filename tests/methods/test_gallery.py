@@ -114,7 +114,9 @@ def test_scaffold():
         w = average([w, average(models, [1, 1])], [0.2, 0.8])
     assert_close(read_weights(result.model), w)
     assert_close([state["c"] for state in result.client_states], own)
-    builtin = run(strategies.scaffold(LR, H, 0.8), rounds=ROUNDS, participation=0.5)
+    builtin = run(
+        strategies.scaffold(LR, H, 0.8, weights="uniform"), rounds=ROUNDS, participation=0.5
+    )
     assert_close(result.params, builtin.params)
 
 

@@ -51,8 +51,11 @@ def read_losses(result):
 @pytest.mark.parametrize("name", list_stored("folders/calls/*"))
 def test_a_call_of_the_latest_release_continues(name, here):
     copy(name, here / "run")
-    simulate = partial(define(stored.SIMULATE_MORE), name.rpartition("/")[2], 6)
-    resumed, new = simulate("run"), simulate(None, batch_order=read_batch_order(name))
+    case = name.rpartition("/")[2]
+    resumed = define(stored.SIMULATE_MORE)(case, 6, "run")
+    # The clients have one size, but not the same classes.
+    stated = stored.SIMULATE_MORE.replace("fedproto(0.05, 2", "fedproto(0.05, 2, weights='uniform'")
+    new = define(stated)(case, 6, None, batch_order=read_batch_order(name))
     assert resumed.params.tolist() == pytest.approx(new.params.tolist(), rel=1e-10, abs=1e-14)
     assert resumed.history[0]["wall_seconds"] != new.history[0]["wall_seconds"]
 

@@ -28,6 +28,7 @@ from tests.released.stored import ENDS, SERVE, end_of
 from tests.support.released import find_stored, list_stored
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.run_folders import digests
+from tests.support.strategies_in_conf import BY_EXAMPLES, NAMES, state_weights
 
 pytestmark = pytest.mark.extended
 
@@ -53,9 +54,11 @@ def assert_ends_at(folder, end):
 
 
 def assert_equals_a_new_run(cli, job):
-    assert (
-        cli(*load_origin(Path(job)).overrides, "batch_order=round", "hydra.run.dir=new").code == 0
-    )
+    origin = load_origin(Path(job))
+    method = origin.config["strategy"]["_target_"].rpartition(".")[2]
+    weights = "examples" if method in BY_EXAMPLES else "uniform"
+    earlier = state_weights(method, weights) if method in NAMES else []
+    assert cli(*origin.overrides, *earlier, "batch_order=round", "hydra.run.dir=new").code == 0
     assert_ends_at(job, end_of(Path("new")))
 
 

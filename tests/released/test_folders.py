@@ -180,9 +180,9 @@ def test_a_run_of_a_superseded_rule_is_refused_with_its_cause_and_remedies(here,
 def test_a_run_of_0_8_continues_with_its_drift_rate_as_a_stated_setting(here, cli):
     run = find_stored("ffc7e1d/folders/unfinished/compressed_drift")
     shutil.copytree(run, here / "old")
-    assert "keeps strategy.drift_rate=1.0" in cli("resume=old", "rounds=15").out
+    assert "weights=uniform strategy.drift_rate=1.0" in cli("resume=old", "rounds=15").out
     assert cli("resume=old", "rounds=16").code == 0
-    overrides = *load_origin(run).overrides, "batch_order=round"
+    overrides = *load_origin(run).overrides, "batch_order=round", "strategy.weights=uniform"
     assert cli(*overrides, "strategy.drift_rate=1", "hydra.run.dir=stated").code == 0
     assert cli(*overrides, "hydra.run.dir=new").code == 0
     old, stated, new = (end_of(here / name) for name in ("old", "stated", "new"))

@@ -145,15 +145,16 @@ class Own(fedlocal.Method):
 
 @pytest.mark.extended
 def test_results_from_python_state_only_what_is_known(tmp_path):
-    methods = {"a": strategies.local_sgd(0.1, 2, momentum=0.5), "b": fedlocal.Method(0.1, 2)}
+    equal = strategies.local_sgd(0.1, 2, momentum=0.5, weights="uniform")
+    methods = {"a": equal, "b": fedlocal.Method(0.1, 2)}
     for name, method in (methods | {"c": Own(0.1, 2)}).items():
         given = ragged.small_model(), ragged.ragged_clients(), method, 1
         result = fedlocal.simulate(*given, progress=False)
         pickle.loads(pickle.dumps(result)).save(tmp_path / name, strategy=name)
-    assert build_tables(tmp_path).results.notes[-1] == (
+    assert (
         "The methods also differ in client optimizer: SGD with momentum 0.5 (a), SGD (b), unknown"
         " (c); client weights: uniform (a), examples (b), unknown (c)."
-    )
+    ) in build_tables(tmp_path).results.notes
 
 
 @pytest.mark.extended
