@@ -211,8 +211,11 @@ def show_report(report: Report, folder: Path) -> None:
     constant = [key for key in keys if count_combinations(texts, [key]) == 1]
     shared = {key: rows[0][key] for key in constant if texts[0][key]}
     show_lines(filter(None, [_describe_shared_settings(shared, len(runs))]))
+    equal = Caveat.EQUAL_WEIGHTS
+    unweighted = {run.folder for one in report.groups if equal in one.caveats for run in one.runs}
     if shows_runs:
         for row, run in zip(rows, runs, strict=True):
+            row["run"] += f" {equal.mark}" * (run.folder in unweighted)
             row["run"] += f" {Caveat.GROWN_LOSS.mark}" * has_grown_loss(run)
         print_metrics_table(rows, list_varied_keys(texts), names)
     elif shows_final_values:
@@ -236,6 +239,7 @@ def show_report(report: Report, folder: Path) -> None:
     show_lines([f"{format_count(len(runs), 'run')} -> {folder}"])
     if shows_runs:
         show_lines(note_implied_keys(report.groups, report.implied_keys, names))
+        show_lines([f"{equal.mark}: {equal.meaning}."] * bool(unweighted))
         show_lines(report.run_table_notes)
 
 

@@ -38,4 +38,4 @@ def test_the_ranking_is_the_output_of_its_command(cli, here):
     command = re.search(r"^    fedlocal((?:\\\n|.)*)", task, re.M)[1].replace("\\", "")
     printed = cli(*command.split(), "device=cpu").out
     stated = re.search("```text\n(.*?)```", task, re.S)[1].splitlines()
-    assert len(stated) == 9 and all(line in printed for line in stated)
+    assert len(stated) == 8 and all(line in printed for line in stated)

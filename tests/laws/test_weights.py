@@ -8,6 +8,7 @@ import pytest
 
 import fedlocal
 import strategies
+from fedlocal.builders.run import build
 from fedlocal.slots import Correction, Guarantee, Strategy
 from fedlocal.slots.compress import Identity, TopK
 from fedlocal.slots.inner import SGD
@@ -16,7 +17,7 @@ from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.sampling import Importance
 from strategies.scaffold import ControlVariates
 from tests.support.problems.least_squares import distance, least_squares, simulate
-from tests.support.strategies_in_conf import NAMES, options_of, strategy_of
+from tests.support.strategies_in_conf import NAMES, composed, options_of, strategy_of
 
 pytestmark = pytest.mark.extended
 
@@ -35,7 +36,7 @@ PLAIN = {
     "fedcm": ["strategy.alpha=1"],
     "fedopt": ["strategy.optimiser=sgd", "strategy.beta1=0"],
     "fedsam": ["strategy.rho=0"],
-    "mime": ["strategy.momentum=0"],
+    "mime": ["strategy.momentum=0", "strategy.lite=true"],
     "qsparse_local_sgd": ["uplink=identity"],
     "scallion": ["uplink=identity"],
     "slowmo": ["strategy.slow_momentum=0"],
@@ -214,3 +215,11 @@ def test_a_mean_without_stated_weights_suits_a_method():
     method = fedlocal.Method(lr=0.05, period=1)
     results = (simulate(PROBLEM, method, 1, mixing=one) for one in (None, WeightedMean()))
     assert len({result.history[-1]["train_loss"] for result in results}) == 1
+
+
+@pytest.mark.parametrize(("period", "weights"), [(1, "uniform"), (2, "examples")])
+def test_a_secure_sum_of_signs_has_equal_weights(period, weights):
+    pytest.importorskip("flwr")
+    secure = "runtime=flower", "runtime.secure_aggregation=true", "K=4", "rounds=2"
+    sim = build(composed("strategy=local_adam", f"H={period}", *secure)).simulation
+    assert sim.strategy.mixing.weights == weights

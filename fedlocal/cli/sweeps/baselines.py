@@ -171,9 +171,8 @@ class _BaselineMatcher:
             baseline = self._describe((*overrides,))
         if name == "pooled" and baseline and baseline.cfg.strategy.weights != "examples":
             # A recipe has stated the weights of its methods, but pooling counts each example once.
-            overrides += [f"+{prefix}strategy.weights=examples"] * (
-                "strategy.weights" not in stated
-            )
+            key = "strategy.weights"
+            overrides += [f"+{prefix}{key}=examples"] * (key not in stated)
         if training is None or baseline is None:
             return [] if training is None and _states_rounds(job) else overrides
         if is_planned := _states_rounds(list_overrides(training.cfg)) or training.is_in_epochs:

@@ -1,10 +1,11 @@
 """A table marks equal client weights beside weighted methods."""
 
-import csv
-
 import pytest
 
 from fedlocal.jobs.provenance import load_origin
+from fedlocal.report.report import ReportOptions, build_report
+from fedlocal.report.runs import read_all_runs
+from fedlocal.report.selection.groups import Caveat
 
 pytestmark = pytest.mark.extended
 
@@ -21,9 +22,15 @@ pytestmark = pytest.mark.extended
 def test_equal_weights_of_unequal_clients_are_marked_beside_weighted_ones(cli, here, grid, marked):
     outcome = cli("-m", *grid.split(), "K=4", "H=1", "rounds=1", "hydra.sweep.dir=s")
     assert outcome.code == 0 and ("≡: equal client weights" in outcome.out) == bool(marked)
-    with (here / "s/results.csv").open(encoding="utf-8") as file:
-        rows = [row for row in csv.DictReader(file) if "equal_weights" in row.get("caveats", "")]
-    assert sorted({row["strategy"] for row in rows}) == marked
+    groups = build_report(read_all_runs([here / "s"])[0], ReportOptions()).groups
+    found = [one.settings["strategy"] for one in groups if Caveat.EQUAL_WEIGHTS in one.caveats]
+    assert found == marked
+
+
+def test_unstated_weights_are_one_setting_with_the_stated_default(cli, here):
+    for seed, stated in enumerate([(), ("strategy.weights=examples",)]):
+        assert cli("rounds=1", "H=1", f"seed={seed}", *stated, f"hydra.run.dir=s/{seed}").code == 0
+    assert len(build_report(read_all_runs([here / "s"])[0], ReportOptions()).groups) == 1
 
 
 def test_the_pooled_baseline_of_a_recipe_with_equal_weights_stays_pooled(cli, here):
