@@ -217,8 +217,12 @@ def read_saved_state(saved: Any, settings: Mapping[str, Any]) -> dict[str, Any]:
         raise ValueError("this is no result of sync.state_dict(); load the state that it returned")
     state = upgrade("synchronize", {**saved, "format": saved["fedlocal_format"]}, "this state")
     if difference := describe_difference(settings, state["settings"], "in the saved state"):
+        key = "the strategy's mixing"
+        has_lost_weights = "'uniform'" in state["settings"][key] and "'examples'" in settings[key]
+        remedy = "; give the strategy weights='uniform'" * has_lost_weights
         raise ValueError(
-            f"{difference}; each rank must load the state that it has saved, with the same settings"
+            f"{difference}; each rank must load the state that it has saved, with the same"
+            f" settings{remedy}"
         )
     return state
 

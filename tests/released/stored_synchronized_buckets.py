@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 import fedlocal
-from strategies import diloco, vrl_sgd
+from tests.support.equal_weights import diloco, vrl_sgd
 from tests.support.user_loop import launch
 
 # The first has a state on the server, and the second a different state on each rank.

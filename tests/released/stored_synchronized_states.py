@@ -8,7 +8,7 @@ import torch
 
 from fedlocal import synchronize
 from fedlocal.slots.compress import ErrorFeedback, TopK
-from strategies import adacomm, cocod_sgd, diloco, fedvarp, scaffold, vrl_sgd
+from tests.support.equal_weights import adacomm, cocod_sgd, diloco, fedvarp, scaffold, vrl_sgd
 from tests.support.user_loop import Script, build_network, flatten, single_rank
 
 FOLDER = Path(__file__).parent / "synchronized_states"

@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from fedlocal import synchronize
-from strategies import scaffold, vrl_sgd
 from tests.released.stored_synchronized_buckets import STRATEGIES, locate_state, resume_on_rank
 from tests.released.stored_synchronized_states import FOLDER, train
+from tests.support.equal_weights import scaffold, vrl_sgd
 from tests.support.released import find_stored, list_stored
 from tests.support.user_loop import assert_equal, launch, single_rank
 
@@ -51,3 +51,14 @@ def test_format_2_names_a_stated_drift_rate_by_another_class(strategy, stored):
         state["settings"]["the strategy's correction"] = stored.replace("0.5", "0.25")
         with pytest.raises(ValueError, match=r"drift_rate=0\.25\) in the saved state"):
             sync.load_state_dict(state)
+
+
+def test_a_state_with_equal_weights_names_the_setting_that_resumes_it():
+    def start(strategy):
+        model = torch.nn.Linear(2, 2)
+        return synchronize(model, torch.optim.SGD(model.parameters(), 0.1), strategy, examples=8)
+
+    with single_rank():
+        state = start(vrl_sgd()).state_dict()
+        with pytest.raises(ValueError, match="give the strategy weights='uniform'"):
+            start(vrl_sgd(weights=None)).load_state_dict(state)
