@@ -93,6 +93,7 @@ nav:
       - methods/extending.md
       - methods/training-code.md
       - methods/slots.md
+      - methods/variant.md
       - methods/debugging.md
   - Run:
       - run/gpu.md
