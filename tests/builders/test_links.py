@@ -4,6 +4,7 @@ import pytest
 
 from fedlocal.builders.links import check_stated_links
 from fedlocal.builders.run import build
+from fedlocal.report.runs import create_run
 from fedlocal.settings.compose import build_run_metadata, compose
 from fedlocal.settings.errors import ConfigError
 from fedlocal.slots.compress import BinMeans, ErrorFeedback, Identity, TopK
@@ -87,6 +88,13 @@ def test_a_compressor_is_not_stated_twice():
 def test_a_resumed_run_keeps_its_compressor_under_its_name():
     strategy, choices = prepare("strategy=linked.fixes uplink=identity", is_resumed=True)
     assert (strategy.uplink, choices["uplink"]) == (OWN, OWN_NAME)
+
+
+def test_a_stored_run_that_says_identity_gets_the_name_of_its_compressor(tmp_path):
+    summary = build_run_metadata(compose("strategy=linked.fixes"))
+    summary["workload"] = {"uplink": "BinMeans", "downlink": ""}
+    run = create_run(tmp_path, "run", [], summary)
+    assert [*map(run.get_setting, ("uplink", "downlink"))] == ["BinMeans", "identity"]
 
 
 @pytest.mark.parametrize(("given", "is_said"), [("", False), ("uplink.error_feedback=false", True)])

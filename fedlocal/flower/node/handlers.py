@@ -80,7 +80,7 @@ from fedlocal.migrations.deployment import read_earlier_node_states
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.simulation import Simulation, find_lr_schedule_round
 from fedlocal.settings.errors import describe_user_code_error
-from fedlocal.utils.checks import list_causes
+from fedlocal.utils.checks import HookError, list_causes
 from fedlocal.utils.deviations import accept
 from fedlocal.utils.machine.device import describe_device, use_cudnn_determinism
 from fedlocal.vectors.trees import leaves
@@ -204,7 +204,7 @@ def _describe_error_for_server(node: Node | MethodNode, site: OwnSite, error: Ex
         return f"{type(error).__name__}: {error}"
     if not isinstance(error, KeyError | ValueError) or describe_user_code_error(error):
         raise error
-    return f"the message cannot be read: {error}"
+    return str(error) if isinstance(error, HookError) else f"the message cannot be read: {error}"
 
 
 def _dispatch_request(
