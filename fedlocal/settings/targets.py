@@ -19,6 +19,7 @@ from fedlocal.settings.errors import describe_user_code_error
 from fedlocal.settings.user_modules import restore_outdated_modules, track_imports
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.imports import PACKAGES, find_shadowing_module, qualify_target, qualify_targets
+from fedlocal.utils.machine.launchers import set_variables
 from fedlocal.utils.run_warnings import collect_warnings, get_logger, record_warnings
 
 log = get_logger(__name__)
@@ -27,6 +28,9 @@ log = get_logger(__name__)
 MAX_LISTED_NAMES = 8
 # The warnings of importing each module, which also concern later jobs that use the module.
 _IMPORT_WARNINGS: dict[str, dict[str, str]] = {}
+# A sweep imports a user's method before it forks its jobs. With this, the usual call of
+# `torch.cuda.is_available()` at the top of a file does not take the GPU from them.
+_KEEPS_FORK_USABLE = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 
 
 def instantiate_group(name: str, group: Any, **options: Any) -> Any:
@@ -135,7 +139,7 @@ def _import_target_module(setting: str, module: str) -> ModuleType:
     )
     try:
         with nullcontext() if is_builtin or module in sys.modules else track_imports(module):
-            with collect_warnings() as collected:
+            with collect_warnings() as collected, set_variables(_KEEPS_FORK_USABLE):
                 if module not in sys.modules:
                     _IMPORT_WARNINGS[module] = collected.messages
                 return import_module(module)
