@@ -17,6 +17,7 @@ evaluate: {clients: true, every: 5}
 strategy: {weights: examples}
 per_strategy:
   fedprox: {strategy.mu: 0.01}
+  scaffold: {strategy.weights: examples}
   fedadam:
     lr: 0.01
     strategy: &server {server_lr: 0.01, beta2: 0.999, tau: 1.0e-8, initial_accumulator: 0.0}

@@ -23,7 +23,7 @@ strategy: {momentum: 0.9, weight_decay: 1.0e-5, weights: examples}
 evaluate: {every: 1, train_examples: 1000}
 per_strategy:
   fedprox: {strategy.mu: 0.001}
-  scaffold: {strategy.form: niid_bench}
+  scaffold: {strategy: {weights: examples, form: niid_bench}}
 
 published:
   recipe: niid_bench_cifar10

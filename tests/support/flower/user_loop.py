@@ -23,6 +23,9 @@ METHODS = {
         "feddyn", "fedprox", "fedopt", "fednova", "qsparse_local_sgd", "fedcm", "fedexp",
     )
 }  # fmt: skip
+# In an app, the first three have equal weights, and tests compare VRL-SGD with SCAFFOLD.
+for name in ("scaffold", "feddyn", "easgd", "vrl_sgd"):
+    METHODS[name] = METHODS[name].fill_weights("uniform")
 SPARSE = ErrorFeedback(TopK(0.25))
 METHODS["two_sided_vrl"] = strategies.vrl_sgd(LR, H, uplink=SPARSE, downlink=SPARSE)
 
