@@ -133,6 +133,7 @@ def test_a_run_keeps_its_split_and_its_clock_and_reports_keep_it_apart(
         # The last bits of its generated data depend on NumPy's version, and so does their digest.
         monkeypatch.setattr(Identity, "difference", lambda *_: "")
     settings = *stored_filled_splits.RUNS[name].split(), "batch_order=round", "seed=1"
+    settings += ("strategy.weights=uniform",) * (name != "two_gradients")
 
     def count_groups(rounds):
         assert cli(*settings, f"rounds={rounds}", f"hydra.run.dir=new{rounds}").code == 0
