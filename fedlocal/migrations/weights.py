@@ -83,7 +83,8 @@ def _is_earlier_sweep(folder: Path) -> bool:
 def _read_recorded_weights(folder: Path, load_record: LoadRecord) -> str | None:
     if (record := load_record(folder)) is None:
         return None
-    return record.settings.get("strategy.mixing.weights", "uniform").strip("'")
+    weights = record.settings.get("strategy.mixing.weights", "uniform").strip("'")
+    return "examples" if weights == "None" else weights
 
 
 def _infer_weights(strategy: Any) -> str:

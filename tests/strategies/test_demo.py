@@ -49,4 +49,4 @@ def test_a_weight_without_gradients_stays_where_all_of_its_chunk_is_sent():
 
 
 def test_the_command_line_has_its_defaults():
-    assert build_configured_strategy(composed("strategy=demo")) == demo()
+    assert build_configured_strategy(composed("strategy=demo")) == demo(weights=None)

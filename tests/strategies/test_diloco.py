@@ -66,6 +66,7 @@ def test_a_schedule_of_the_outer_step_size_counts_rounds():
         outer.step()
         schedule.step()
     given = "strategy.lr=0.03", "H=4", f"rounds={ROUNDS}", "strategy.buffers=reset"
+    given += ("strategy.weights=uniform",)
     strategy = build_configured_strategy(composed("strategy=diloco", "outer_rate=cosine", *given))
     assert distance(simulate(PROBLEM, strategy, ROUNDS).params, weight) < 1e-12
     with pytest.raises(ValueError, match=r"schedule of strategy.outer_lr, which strategies.local"):
@@ -81,6 +82,8 @@ def test_momentum_has_names_of_its_own(option):
 def test_both_links_are_compressed_as_given():
     links = {"uplink": Cast("fp4"), "downlink": Cast("bf16")}
     strategy = build_configured_strategy(
-        composed("strategy=diloco", "H=4", "uplink=fp4", "downlink=bf16")
+        composed(
+            "strategy=diloco", "H=4", "uplink=fp4", "downlink=bf16", "strategy.weights=uniform"
+        )
     )
     assert strategy == diloco(period=4, **links) == replace(diloco(period=4), **links)

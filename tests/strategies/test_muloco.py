@@ -36,4 +36,4 @@ def test_without_loss_it_is_diloco_with_muon_inside():
 
 
 def test_the_command_line_has_its_defaults():
-    assert build_configured_strategy(composed("strategy=muloco", "H=30")) == muloco()
+    assert build_configured_strategy(composed("strategy=muloco", "H=30")) == muloco(weights=None)

@@ -34,7 +34,8 @@ def test_without_loss_it_is_diloco_without_outer_momentum():
 
 
 def test_the_command_line_has_its_defaults_and_one_decay():
-    assert build_configured_strategy(composed("strategy=sparse_loco", "H=15")) == sparse_loco()
+    default = build_configured_strategy(composed("strategy=sparse_loco", "H=15"))
+    assert default == sparse_loco(weights=None)
     other = build_configured_strategy(composed("strategy=sparse_loco", "uplink=topk"))
     assert other.uplink == DecayedFeedback(TopK(0.01), 0.95)
     with pytest.raises(ValueError, match="give the compressor alone, and set error_decay"):

@@ -104,7 +104,8 @@ def test_a_part_gives_the_same_numbers_as_alone_to_the_bit(name):
 @pytest.mark.extended
 @pytest.mark.parametrize("runtime", [*RUNTIMES, Vmapped(program="recorded")])
 def test_a_proximal_term_and_control_variates(runtime):
-    strategy = replace(scaffold(LR, H), correction=Chain(Proximal(0.5), ControlVariates()))
+    chain = Chain(Proximal(0.5), ControlVariates())
+    strategy = replace(scaffold(LR, H, weights="uniform"), correction=chain)
     result = simulate(PROBLEM, strategy, 5, runtime=runtime, participation=0.6)
     x, c, own = PROBLEM.start, np.zeros(7), np.zeros((5, 7))
     for record in result.ledger.records:
@@ -161,7 +162,7 @@ class Momentum(Correction):
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_a_part_may_update_its_state_in_every_step(runtime):
     mine = replace(local_sgd(LR, H), correction=Chain(Proximal(0.5), Momentum()))
-    theirs = fedprox(LR, H, 0.5, weights="uniform", momentum=0.5)
+    theirs = fedprox(LR, H, 0.5, momentum=0.5)
     ends = [simulate(PROBLEM, one, 3, runtime=runtime).params for one in (mine, theirs)]
     assert distance(*ends) < 1e-12
 
