@@ -179,6 +179,9 @@ def array_to_tensor(values: Any, display_name: str) -> Tensor:
     Raises:
         ValueError: Python objects, text, complex numbers, masks, lists of different lengths.
     """
+    if type(values) is int and values.bit_length() < 64:
+        # A stream converts the label of every example that it reads.
+        return torch.tensor(values, device="cpu")
     rows = values if isinstance(values, list | tuple) else (values,)
     if any(isinstance(each, np.ma.MaskedArray) for each in rows):
         raise ValueError(

@@ -42,6 +42,7 @@ from fedlocal.data.lazy.probe import (
     OVERWRITTEN_MESSAGE,
     SAMPLE_SIZE,
     UNREPEATABLE_MESSAGE,
+    ExampleMetadata,
     ReproducibilityProbe,
     remember_recent_reads,
     select_spaced_rows,
@@ -97,7 +98,7 @@ class DatasetOpener:
             collated, and lazy examples that contain NaN only warn.
         cleanup: Restores the datasets' random generators; close it after the last dataset.
         has_drawn: Set once loading has used a global or unseeded random generator.
-        fits_in_memory: Set once examples are streamed only for their random transforms.
+        is_stream_implied: Set once examples are streamed only for their random transforms.
     """
 
     stream: bool | None = None
@@ -110,7 +111,7 @@ class DatasetOpener:
     is_eager: bool = False
     cleanup: ExitStack = field(default_factory=ExitStack)
     has_drawn: bool = False
-    fits_in_memory: bool = False
+    is_stream_implied: bool = False
 
     def open_datasets(
         self, datasets: Mapping[str, Any], is_evaluated: bool = False
@@ -138,10 +139,10 @@ class DatasetOpener:
             joined = self._load_into_memory(
                 datasets, seed, may_stream, may_collate=wants_stream and self.is_eager
             )
-            if may_stream and joined.is_random and not joined.lazy:
+            if joined is None:
                 self.cleanup.close()
                 self.has_drawn = False
-                self.stream = self.fits_in_memory = True
+                self.stream = self.is_stream_implied = True
                 return self.open_datasets(datasets)
         if wants_stream and joined.lazy is None:
             joined = joined._replace(lazy=self._concatenate_lazily(datasets))
@@ -170,11 +171,11 @@ class DatasetOpener:
 
     def _load_into_memory(
         self, datasets: Mapping[str, Any], seed: int | None, may_stream: bool, may_collate: bool
-    ) -> JoinedDatasets:
+    ) -> JoinedDatasets | None:
         """Load datasets of (x, y) pairs into memory, or else open them lazily.
 
-        With `may_stream`, the caller streams them if they are random. With `may_collate`, pairs
-        that fail validation are collated and reach the model unchanged.
+        With `may_stream`, the result is None if they have random transforms. With `may_collate`,
+        pairs that fail validation are collated and reach the model unchanged.
         """
         try:
             raw_pairs, is_random = _load_xy_datasets_into_memory(
@@ -186,7 +187,7 @@ class DatasetOpener:
                 raise
             return self._open_lazily(datasets, refusal=error)
         if not raw_pairs:
-            return self._open_lazily(datasets)
+            return None if is_random else self._open_lazily(datasets)
         try:
             pairs = [
                 self.convert_pair(one, name) for name, one in zip(datasets, raw_pairs, strict=True)
@@ -207,7 +208,7 @@ class DatasetOpener:
                 "clients", sum(sizes), sum(part[0].nbytes for part in pairs[0])
             )
         x, y = pairs[0] if len(pairs) == 1 else map(torch.cat, zip(*pairs, strict=True))
-        return JoinedDatasets(x, y, sizes, is_random)
+        return None if may_stream and is_random else JoinedDatasets(x, y, sizes, is_random)
 
     def record_random_draw(self) -> None:
         """Record that loading draws random numbers which only the seed makes repeatable."""
@@ -255,7 +256,7 @@ class DatasetOpener:
             prefetcher.stop()
             try:
                 pairs = open_pair_stream(lazy, workers, allows_nan=self.is_eager)
-                if self.fits_in_memory:
+                if self.is_stream_implied:
                     pairs.keep_fixed_reads()
                 x = StreamedInputs.from_stream(pairs)
             except ValueError as error:
@@ -330,7 +331,8 @@ def _load_xy_datasets_into_memory(
 
     Returns:
         The unvalidated (inputs, targets) of each dataset, and whether any transform is random. The
-        list is empty if the first example of any dataset is not a pair.
+        list is empty if the first example of any dataset is not a pair, or if the first one shows
+        that the caller is going to stream them.
 
     Raises:
         ValueError: The pairs of a set cannot be stacked.
@@ -371,6 +373,11 @@ def _load_xy_datasets_into_memory(
                 return [], False
             if peeked and snapshot_global_rng_states() != global_states:
                 on_random_draw()
+                is_first = may_stream and not pairs
+                sample = _probe_examples(datasets, is_quiet=True) if is_first else ()
+                # After a fault, the probe may have changed what the examples would load.
+                if any(one.is_random or one.fault for one in sample):
+                    return [], True
                 if seed is not None:
                     # Read each remaining set's first item, to match the draws of stored runs.
                     _ = [unseen.pop(later)[0] for later in [*unseen]]
@@ -380,24 +387,24 @@ def _load_xy_datasets_into_memory(
             on_random_draw()
         elif generators.read_states() == dataset_states and not may_stream:
             # A further read could take the numbers of a generator that later sets use too.
-            cleanup.callback(_detect_random_transforms, datasets, _NUM_REREAD_EXAMPLES)
+            cleanup.callback(_probe_examples, datasets, _NUM_REREAD_EXAMPLES)
             return pairs, False
-    return pairs, _detect_random_transforms(datasets, SAMPLE_SIZE, may_stream)
+    return pairs, any(one.is_random for one in _probe_examples(datasets, is_quiet=may_stream))
 
 
-def _detect_random_transforms(
-    datasets: Mapping[str, Any], count: int, may_stream: bool = False
-) -> bool:
-    """Reread `count` examples, and return whether any of them gives different values.
+def _probe_examples(
+    datasets: Mapping[str, Any], count: int = SAMPLE_SIZE, is_quiet: bool = False
+) -> list[ExampleMetadata]:
+    """Read `count` examples several times, and warn of the first one whose reads do not repeat.
 
-    A warning is logged if one differs under the same seed, unless a stream is going to say so.
+    With `is_quiet`, the warning on one that ignores the seed is left to its stream.
     """
     lazy = LazyExamples([open_lazy_dataset(one, name) for name, one in datasets.items()])
     sample = ReproducibilityProbe(select_spaced_rows(lazy.starts[-1], count)).read_from(lazy)
     faulty = next((one for one in sample if one.fault), None)
-    if faulty is not None and not (may_stream and faulty.fault == UNREPEATABLE_MESSAGE):
+    if faulty is not None and not (is_quiet and faulty.fault == UNREPEATABLE_MESSAGE):
         log.warning("%s", faulty.fault.format(faulty.name))
-    return any(one.is_random for one in sample)
+    return sample
 
 
 class _PeekedDataset(Dataset[Any]):

@@ -29,11 +29,14 @@ from fedlocal.data.lazy.structures import (
 )
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.files.reading import FileRefused
+from fedlocal.utils.machine.memory import read_available_memory
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import set_global_seeds
 
 log = get_logger(__name__)
 
+# The share of the free memory that a stream may fill with examples for its evaluations.
+_KEPT_SHARE = 0.25
 # Most examples of a request that is part of a larger read.
 _MAX_BLOCK_EXAMPLES = 32
 
@@ -175,9 +178,10 @@ class ExampleStream(Stream):
             yield batch
 
     def keep_fixed_reads(self) -> None:
-        """Keep each example's fixed draw from its first read on, for later evaluations."""
+        """Keep each example's fixed draw for later evaluations, if memory has ample room."""
         inputs, count = self.first_example.x, len(self.targets)
-        self._kept = inputs.new_empty(count, *inputs.shape[1:]), np.zeros(count, bool)
+        if count * inputs.nbytes <= _KEPT_SHARE * read_available_memory():
+            self._kept = inputs.new_empty(count, *inputs.shape[1:]), np.zeros(count, bool)
 
     def _is_kept(self, request: BatchRequest) -> bool:
         # A site that tracks which examples it uses must see every read.

@@ -208,3 +208,11 @@ def test_evaluations_read_an_example_once_unless_streaming_is_stated(method):
     stated, expected = count_reads(1, True)
     assert often == once and rows == expected
     assert stated > count_reads(4, True)[0]
+
+
+def test_a_set_with_random_transforms_is_not_loaded_first():
+    x, y = TEST
+    examples = Noisy(x.repeat(100, 1), y.repeat(100), 0.3)
+    examples.targets = examples.y
+    simulate(FEDAVG, [examples], rounds=1, evaluate=Evaluate(train_examples=8))
+    assert examples.reads < len(examples) / 2
