@@ -16,7 +16,8 @@ from torch.nn.utils.rnn import pad_sequence
 import fedlocal
 import strategies
 from fedlocal import CropFlip, Evaluate, LabelFlip, Method
-from strategies import fedavg, vrl_sgd
+from strategies import fedavg
+from tests.support.equal_weights import vrl_sgd
 from tests.support.gpu_fixtures import gpu  # noqa: F401 - a fixture
 from tests.support.methods.problem import drop_times
 from tests.support.problems import tasks

@@ -2,6 +2,7 @@
 
 import math
 from copy import deepcopy
+from functools import partial
 
 import numpy as np
 import pytest
@@ -62,7 +63,8 @@ def test_clipped_before_the_correction(runtime, mu):
             ends.append(y)
         x = np.mean(ends, axis=0)
     assert 10 < clipped_steps < 50  # of 60: some are, some are not
-    strategy = fedprox(0.1, 4, mu, weights="uniform") if mu else local_sgd(0.1, 4)
+    method = partial(fedprox, mu=mu) if mu else local_sgd
+    strategy = method(0.1, 4, weights="uniform")
     found = simulate(PROBLEM, strategy, 3, runtime=runtime, clip_norm=norm).params
     np.testing.assert_allclose(found.numpy(), x, rtol=0, atol=1e-13)
 

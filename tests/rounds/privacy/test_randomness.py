@@ -24,7 +24,6 @@ from fedlocal.builders.run import build
 from fedlocal.migrations import upgrade
 from fedlocal.objective.randomness.random_ops import KeyedStream
 from fedlocal.report.command import main as report
-from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.base import PrivateMethod
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import sample_cohort
@@ -334,7 +333,7 @@ def test_the_sites_own_data_take_no_seed(tmp_path):
 def test_the_count_of_steps_does_not_tell_whether_anyone_took_part(cli, here, line):
     given = f"{RUN} participation=0.05 rounds=12 H=2 privacy=client hydra.run.dir=run {line}"
     assert cli(*given.split()).code == 0
-    assert [row["local_steps"] for row in read_rows(Path("run"))] == [*range(2, 26, 2)]
+    assert [row["local_steps"] for row in fedlocal.read_rows(Path("run"))] == [*range(2, 26, 2)]
 
 
 def test_a_message_to_a_site_says_nothing_of_the_others(tmp_path):
