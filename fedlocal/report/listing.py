@@ -22,6 +22,7 @@ from fedlocal.utils.files.run_layout import (
     STALE,
     SUMMARY,
 )
+from fedlocal.utils.files.selection import read_selected_round
 from fedlocal.utils.flat_config import read_effective_setting_changes, to_effective_overrides
 from fedlocal.utils.outputs import ignore_stdio_errors
 from fedlocal.utils.text import escape_control_characters, format_count
@@ -48,7 +49,7 @@ class RunEntry(NamedTuple):
     Attributes:
         start_time: Start time, in seconds since the epoch.
         name: The run's `name` setting, or "".
-        result: Last value of the run's main metric, formatted.
+        result: The run's main metric in its selected or last round, formatted.
         state: "finished", "diverged", "running", "failed", "interrupted" or "damaged".
         rounds: Number of completed rounds, formatted.
         folder: Path of the run's folder.
@@ -70,7 +71,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         prog="fedlocal-runs",
         description="List the runs in or below the given folders, newest first, with their"
-        " start time, name, last result, state, rounds, folder and command-line overrides."
+        " start time, name, result, state, rounds, folder and command-line overrides."
         " Resume an interrupted run with fedlocal resume=FOLDER.",
     )
     parser.add_argument(
@@ -100,8 +101,9 @@ def read_run_entry(folder: Path) -> RunEntry:
         if file.exists():
             row = record = read_stored("summary", file)
             state = "diverged" if record.get("diverged") else "finished"
+            selected = read_selected_round(record)
         else:
-            row = _read_last_row(folder)
+            row, selected = _read_row(folder), None
             state = "failed" if (folder / ERROR).exists() else "interrupted"
             state = "running" if is_folder_locked(folder) else state
             if (folder / ORIGIN).exists():
@@ -118,8 +120,10 @@ def read_run_entry(folder: Path) -> RunEntry:
         name = str((record.get("config") or {}).get("name") or name)
         hidden = ("name=", "tracking", "baselines=")
         settings = " ".join(one for one in plain if not one.startswith(hidden))
-        metric = next((key for key in RESULT_FORMATS if row.get(key) is not None), None)
-        result = RESULT_FORMATS[metric].format(row[metric]) if metric else ""
+        scores = _read_row(folder, selected) if selected else row
+        metric = next((key for key in RESULT_FORMATS if scores.get(key) is not None), None)
+        result = RESULT_FORMATS[metric].format(scores[metric]) if metric else ""
+        result += f" in round {selected}" * bool(result and selected)
         rounds = format_count(row.get("round", 0), "round", ".0f")
     except OSError, ValueError, KeyError, TypeError, AttributeError, yaml.YAMLError:
         name = result = rounds = settings = ""
@@ -147,12 +151,12 @@ def _format_run_list(runs: list[RunEntry]) -> list[str]:
     return ["  ".join(row).rstrip() for row in zip(*padded, cut, strict=True)]
 
 
-def _read_last_row(folder: Path) -> dict[str, Any]:
-    """Read the nonempty cells of the last row of a run's metrics.csv as floats; {} without rows."""
+def _read_row(folder: Path, round_number: int | None = None) -> dict[str, Any]:
+    """Read the nonempty cells of a round's row, by default the last; {} without rows."""
     file = folder / METRICS_CSV
     if not file.exists():
         return {}
     with require_regular_file(file).open(encoding="utf-8") as text:
-        rows = [*csv.DictReader(text)]
+        rows = [*csv.DictReader(text)][:round_number]
     last = [{key: float(cell) for key, cell in row.items() if cell} for row in rows[-1:]]
     return next(iter(upgrade("metrics", {"rows": last}, file)["rows"]), {})

@@ -184,6 +184,7 @@ class Report:
             *run_notes.note_exact_measurements(self.runs),
             *describe_reading(self.options.point, self.options.last),
             *note_gaps(self.options.gaps, [*self.groups, *self.empty_rows]),
+            *run_notes.note_best_rounds(self.runs),
             *run_notes.note_grown_losses(self.runs),
             *run_notes.note_lost_clients(self.runs),
             *run_notes.note_superseded_rules(self.groups),
@@ -239,7 +240,6 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         *heat_notes,
         *run_notes.note_scoring(runs),
         *run_notes.note_measured_times(runs),
-        *run_notes.note_best_rounds(runs),
         *run_notes.note_free_batches(runs),
     ]
     target, reason = _choose_target([x for x in groups if x.is_finished] or groups, options.target)

@@ -54,7 +54,8 @@ def test_a_deployment_continues_with_the_states_of_its_sites(release):
     lab.run(SITE_RUNS["states"])
     assert end_of(lab.folder) == read_stored_end(release, "deployed/states")
     assert len(before) == 3 and read_rows(lab.folder)[:3] == before
-    expected = lab.undisturbed(f"{SITE_RUNS['states']} batch_order={read_batch_order(release)}")
+    stored = f"batch_order={read_batch_order(release)} strategy.weights=uniform"
+    expected = lab.undisturbed(f"{SITE_RUNS['states']} {stored}")
     for name, values in lab.weights().items():
         np.testing.assert_allclose(values, expected[name], rtol=1e-9)
 

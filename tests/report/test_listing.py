@@ -64,3 +64,9 @@ def test_no_run(tmp_path, capsys):
         main([str(tmp_path)])
     assert caught.value.code == 2
     assert capsys.readouterr().err == f"fedlocal-runs: no run in {tmp_path}\n"
+
+
+def test_a_run_that_selects_a_round_shows_the_score_of_its_model(tmp_path, capsys):
+    summary = {"round": 3, "test_accuracy": 0.75, "best_round": 2}
+    folder(tmp_path / "run", [], summary, "round,test_accuracy\n1,0.25\n2,0.5\n3,0.75\n")
+    assert listed(capsys, tmp_path)[0][:3] == ["acc 0.5000 in round 2", "finished", "3 rounds"]

@@ -117,7 +117,7 @@ def note_measured_times(runs: Sequence[FinishedRun]) -> Iterator[str]:
 def note_best_rounds(runs: Sequence[FinishedRun]) -> Iterator[str]:
     """Yield a note if a run's scores are not those of its last round."""
     if any(run.summary.get("best_round") for run in runs):
-        yield "the scores of a run that selects a best round are those of that round"
+        yield "a run that selects a best round has that round's scores, and the costs of all rounds"
 
 
 def note_free_batches(runs: Sequence[FinishedRun]) -> Iterator[str]:
