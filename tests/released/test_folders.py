@@ -226,6 +226,7 @@ def test_a_finished_run_becomes_longer(stored, cli, batch_order):
     whole = (
         *load_origin(stored / "finished").overrides,
         f"batch_order={batch_order}",
+        "strategy.weights=uniform",
         "hydra.run.dir=whole",
     )
     assert cli(*whole).code == 0

@@ -135,7 +135,8 @@ def test_all_methods_hold_out_examples_if_one_does(cli, methods, is_shared):
         ("strategy=fedavg,fedper evaluate.clients=true", "client_accuracy_mean"),
         ("strategy=fedlocal.Method,ditto", "client_accuracy_mean"),
         ("strategy=fedavg,ditto goal.metric=test_accuracy", "test_accuracy"),
-        ("strategy=fedavg,ifca", "test_accuracy"),
+        ("strategy=fedavg,ifca", "client_accuracy_mean"),
+        ("strategy=fedavg,vrl_sgd", "test_accuracy"),
     ],
 )
 def test_all_methods_aim_at_one_metric(cli, methods, metric):

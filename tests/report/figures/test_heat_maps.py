@@ -118,7 +118,7 @@ def test_a_very_large_picture_has_fewer_pixels(tmp_path, monkeypatch):
 
 def test_the_path_of_an_option_is_no_further_key(tmp_path):
     """Report on a sweep over `loss=mse,mae,own` with a target for the last."""
-    options = {"mse": "torch.mse", "mae": "torch.mae", "own": "mine.loss"}
+    options = {"mse": "fedlocal.MSE", "mae": "fedlocal.MAE", "own": "mine.loss"}
     for number, (loss, steps) in enumerate((loss, steps) for loss in options for steps in (1, 2)):
         target = f"loss._target_={options[loss]}"
         folder = run_folder(tmp_path / str(number), f"H={steps}", target, choices={"loss": loss})

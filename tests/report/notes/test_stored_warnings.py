@@ -1,5 +1,6 @@
 """A report lists each distinct warning once, as text."""
 
+import shutil
 import sys
 
 import pytest
@@ -29,7 +30,11 @@ def test_warnings_are_grouped_and_escaped_and_private_ones_are_counted(
         "- run 1: row B!",
         "- run 2: 2 warnings, which a private run keeps in warnings.json",
     ]
+    printed = capsys.readouterr().err
+    assert "row A!" in printed and "row C!" not in printed
+    # The other runs may have the same clients.
+    assert "row A!" not in (tmp_path / "report.html").read_text()
+    shutil.rmtree(tmp_path / "2")
+    command.main()
     page = (tmp_path / "report.html").read_text()
-    assert page.count("&lt;odd&gt;") == 1
-    for text in (page, capsys.readouterr().err):
-        assert "row A!" in text and "row C!" not in text
+    assert page.count("&lt;odd&gt;") == 1 and "row A!" in page

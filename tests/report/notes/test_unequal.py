@@ -188,7 +188,8 @@ def test_the_settings_of_an_earlier_run_give_the_stored_protocol(name):
         # The method takes no momentum.
         cfg.strategy[key] = usual
         strategy = build_configured_strategy(cfg)
-    sim = SimpleNamespace(strategy=strategy, objective=SimpleNamespace(clip_norm=None))
+    objective = SimpleNamespace(clip_norm=None)
+    sim = SimpleNamespace(strategy=strategy.fill_weights(), objective=objective)
     summary = {"config": {"strategy": OmegaConf.to_container(cfg.strategy, resolve=True)}}
     earlier, stored = (
         describe_training_setup(create_run(Path(), "", [], summary | more))

@@ -104,7 +104,8 @@ def test_a_stored_run_pools_with_a_new_seed_unless_a_rule_concerns_it(cli, here,
     shutil.copytree(find_stored(name).parents[1], here, dirs_exist_ok=True)
     overrides = json.loads((here / "sweep/0/origin.json").read_text())["overrides"]
     settings = [one for one in overrides if not one.startswith("seed=")]
-    assert cli(*settings, "seed=1", "batch_order=round", "hydra.run.dir=new").code == 0
+    earlier = "batch_order=round", "strategy.weights=uniform"
+    assert cli(*settings, "seed=1", *earlier, "hydra.run.dir=new").code == 0
     groups = build_report(read_runs([here / "sweep/0", here / "new"]), ReportOptions()).groups
     assert sorted(group.settings.get("superseded_rules") for group in groups) == rules
 

@@ -61,7 +61,7 @@ def trained(model, k: int) -> tuple[float, torch.Tensor]:
 
 
 def test_what_each_column_is_taken_over():
-    end = run(40, Goal(metric="test_loss", patience=2))
+    end = run(40, Goal(metric="test_loss", patience=2)).last
     count, row = len(end.history), end.history[-1]
     assert 2 < count < 40
     before = run(count - 1, Goal())

@@ -51,7 +51,7 @@ def test_each_key_has_its_columns(method):
     }
     result = run(method, metrics, checkpoint=fedlocal.Checkpointing(best="test_recall_1"))
     row = result.history[-1]
-    expected = recall_score(Y, result.model(X).argmax(1), average=None)
+    expected = recall_score(Y, result.last.model(X).argmax(1), average=None)
     for column in ("test_recall_{}", "test_wrapped_c{}", "client_summed_{}_pooled"):
         assert [row[column.format(c)] for c in range(3)] == pytest.approx(expected)
     assert row["client_all_macro_pooled"] == pytest.approx(expected.mean())
