@@ -120,6 +120,9 @@ def format_config_label(job: ComposedConfig) -> str:
             if OptionFiles().has_file(f"{group}/{name}")
         }
         defaults = compose_overrides([*chosen.values()]).cfg
+    if not OmegaConf.is_interpolation(cfg, "rounds"):
+        # Stated rounds imply it.
+        defaults.stop_at_steps = bool(defaults.stop_at_steps)
     parts = [line for group, line in chosen.items() if job.choices[group] != usual.get(group)]
     # A value that follows from an earlier one needs no mention.
     for key, value in resolve_settings(cfg, 1).items():
