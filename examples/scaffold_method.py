@@ -1,5 +1,6 @@
 # SCAFFOLD, with state on the clients and the server, compared with the built-in method.
-# It weights all clients equally, as the paper does. Needs no extras.
+# It weights all clients equally, as the paper does.
+# Needs no extras.
 #
 #   fedlocal -m strategy=scaffold,examples.scaffold_method.Scaffold rounds=10 \
 #       participation=0.5 strategy.momentum=0.5 +per_strategy.scaffold.strategy.weights=uniform

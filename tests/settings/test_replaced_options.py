@@ -75,7 +75,7 @@ def test_an_option_that_extends_another_loses_the_keys_of_both(mine):
 
 def test_a_method_keeps_the_keys_that_the_run_applies_for_it(mine):
     strategy = compose(f"strategy=fedavg strategy._target_={mine}.Plain").cfg.strategy
-    assert (strategy.weights, strategy.momentum) == ("examples", 0)
+    assert (strategy.weights, strategy.momentum) == (None, 0)
 
 
 def test_a_key_of_the_users_file_is_not_dropped(here, mine):

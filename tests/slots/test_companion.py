@@ -69,7 +69,7 @@ def test_the_two_mini_batches_of_a_step_have_no_common_example(batch_size, runti
         result = fedlocal.simulate(
             model,
             [(x, torch.zeros(len(x), 1)) for x in rows],
-            replace(local_sgd(1.0, 1), companion=BothBatches()),
+            replace(local_sgd(1.0, 1, weights="uniform"), companion=BothBatches()),
             rounds=1,
             batch_size=batch_size,
             loss=mean_output,

@@ -52,7 +52,7 @@ def run(method, batch_size=SIZES, clients=PAIRS, rounds=ROUNDS, layer=nn.Identit
 CASES = {
     "fedavg": (FEDAVG, {}),
     "method": (fedlocal.Method(lr=LR, period=STEPS), {}),
-    "uniform": (s.local_sgd(LR, STEPS), {"weights": [1] * 4}),
+    "uniform": (s.local_sgd(LR, STEPS, weights="uniform"), {"weights": [1] * 4}),
     "by batch": (BY_BATCH, {"weights": WIDTHS}),
     "epochs": (s.fedavg(LR, epochs=1), {"steps": [12, 3, 4, 1]}),
     "method epochs": (fedlocal.Method(lr=LR, epochs=1), {"steps": [12, 3, 4, 1]}),

@@ -45,8 +45,9 @@ def test_what_does_not_compare_does_not_add_up():
 def test_the_line_stands_under_the_table(tmp_path):
     report = build_report([run(2.5, 0), run(3.25, 1)], ReportOptions())
     write_report(report, tmp_path)
-    table, line = (tmp_path / "summary.md").read_text().strip().split("\n\n")
-    assert table.startswith("|") and [line] == report.run_table_notes and "5.75" in line
+    table, mark, line = (tmp_path / "summary.md").read_text().strip().split("\n\n")
+    assert table.startswith("|") and [mark, line] == report.run_table_notes and "5.75" in line
+    assert mark.startswith("not private")
 
 
 @pytest.mark.parametrize("kind", ["md", "tex"])

@@ -280,7 +280,8 @@ def test_a_stored_epsilon_above_the_account_is_refused(resume, cli):
     assert saved is not None
     saved.progress.history[-1]["epsilon"] *= 1.01
     save_checkpoint(Path("client/checkpoint"), saved)
-    assert "its rounds cannot be accounted for" in cli("resume=client").refused
+    refusal = cli("resume=client", "strategy.weights=uniform").refused
+    assert "its rounds cannot be accounted for" in refusal
 
 
 def test_a_budget_that_allows_no_round_is_refused(tmp_path):

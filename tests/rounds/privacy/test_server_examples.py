@@ -10,7 +10,7 @@ from torch import nn
 import fedlocal
 from fedlocal import ExamplePrivacy
 from fedlocal.slots.mixing import FLTrust
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 from tests.support.rounds.closed_form_epsilon import gaussian_epsilon
 
 pytestmark = pytest.mark.extended

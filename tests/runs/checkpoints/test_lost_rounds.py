@@ -165,7 +165,7 @@ def test_rounds_that_an_earlier_command_logged_are_charged(resume):  # noqa: F81
 
 def test_a_damaged_ledger_is_refused(resume, cli):  # noqa: F811
     Path("early/ledger.npz").write_bytes(b"PK")
-    assert "ledger.npz" in cli(*EARLY).refused
+    assert "ledger.npz" in cli(*EARLY, "strategy.weights=uniform").refused
 
 
 def test_the_command_names_its_assumptions(resume, cli):  # noqa: F811

@@ -22,6 +22,7 @@ pytestmark = pytest.mark.extended
 
 MINE = '''
 import dataclasses
+from pathlib import Path
 import torch
 from torch import nn
 import fedlocal
@@ -43,7 +44,7 @@ class Net(nn.Module):
         self.body = utils.create_body(input_shape[0])
         self.head = nn.Linear(self.body[0].out_features, num_outputs)
         self.head.register_forward_hook(scale_output)
-        self.source = __file__
+        self.source = Path(__file__)
 
     def forward(self, x):
         return self.head(activate(self.body(x)))

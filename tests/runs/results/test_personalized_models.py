@@ -58,7 +58,10 @@ def losses(models) -> list[float]:
         return [float(cross_entropy(model(x.double()), y)) for model, (x, y) in pairs]
 
 
-STRATEGIES = {"ditto": ditto(0.1, 3), "adapted": replace(local_sgd(0.1, 3), companion=Adapted())}
+STRATEGIES = {
+    "ditto": ditto(0.1, 3),
+    "adapted": replace(local_sgd(0.1, 3, weights="uniform"), companion=Adapted()),
+}
 
 
 @pytest.mark.each_value

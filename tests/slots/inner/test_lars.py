@@ -108,7 +108,7 @@ def test_a_run_binds_it_to_the_models_layers(runtime):
                     ratio = 0.05 * size / (pull + 0.01 * size + 1e-8)
                     v[i, layer] = 0.5 * v[i, layer] + ratio * (g + 0.01 * ends[i])[layer]
                 ends[i] = ends[i] - 0.5 * v[i]
-        x = ends.mean(axis=0)
+        x = np.average(ends, axis=0, weights=problem.sizes)
     assert distance(result.params, x) < 1e-12
     plain = Strategy(Momentum(0.5, momentum=0.5, weight_decay=0.01), ConstantPeriod(3))
     assert (

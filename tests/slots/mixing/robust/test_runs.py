@@ -152,7 +152,7 @@ def test_running_statistics_are_medians(rule):
 @pytest.mark.parametrize("runtime", [pytest.param("loop", marks=pytest.mark.slow), "vmapped"])
 def test_a_rule_that_drops_nobody_is_the_mean(runtime):
     problem = least_squares()
-    expected = simulate(problem, local_sgd(0.05, 3), 4, runtime=runtime).params
+    expected = simulate(problem, local_sgd(0.05, 3, weights="uniform"), 4, runtime=runtime).params
     for rule in (TrimmedMean(0), Bulyan(0), CenteredClipping(tau=1e9), NormBound(norm=1e9)):
         found = simulate(problem, local_sgd(0.05, 3), 4, runtime=runtime, mixing=rule).params
         np.testing.assert_allclose(found, expected, atol=1e-12)
