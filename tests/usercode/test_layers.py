@@ -9,8 +9,8 @@ from torch.nn.utils import parametrizations
 from torchvision.models import resnet18
 
 from fedlocal import simulate
-from strategies import local_sgd
 from tests.support.choices import sample
+from tests.support.equal_weights import local_sgd
 from tests.support.usercode import plain
 from tests.support.usercode.layers import (
     LOSS,

@@ -14,8 +14,8 @@ from fedlocal import Evaluate, RoundPlan, Vmapped, simulate
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.rounds.simulation import init_run_state
-from strategies import local_sgd
 from tests.support.choices import sample
+from tests.support.equal_weights import local_sgd
 from tests.support.usercode import plain
 
 # torch says of some of its losses that it has no fast rule for many at once.

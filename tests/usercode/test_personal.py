@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal import Result, Vmapped, simulate
-from strategies import local_sgd
 from tests.support.choices import sample
+from tests.support.equal_weights import local_sgd
 from tests.support.strategies_in_conf import CONF, one_of_each, strategy_of
 from tests.support.usercode import plain
 

@@ -12,8 +12,8 @@ from fedlocal import Deadline, Vmapped, simulate
 from fedlocal.slots import Period, Rate
 from fedlocal.slots.inner.wrappers import OptimizerWrapper
 from fedlocal.slots.period import Epochs
-from strategies import local_sgd, scaffold, vrl_sgd
 from tests.support.choices import sample
+from tests.support.equal_weights import local_sgd, scaffold, vrl_sgd
 from tests.support.strategies_in_conf import ANY_MODEL, one_of_each, strategy_of
 
 pytestmark = pytest.mark.extended

@@ -8,7 +8,7 @@ from torch.nn import functional as F
 import fedlocal
 from fedlocal import Evaluate, accept
 from fedlocal.objective.losses import squared_error
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 from tests.support.usercode import plain
 from tests.support.usercode.layers import LOSS, RUNTIMES, Writes, clients, dense, trained
 

@@ -16,7 +16,7 @@ from fedlocal.runs import trainers
 from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.settings.compose import compose
 from fedlocal.settings.errors import ConfigError
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 from tests.support.usercode import plain
 from tests.usercode import mine
 

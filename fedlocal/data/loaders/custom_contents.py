@@ -231,7 +231,7 @@ def _check_sets_are_clients(
     Such parts are two subsets of one set, or three of which the first has most of the examples.
     Any other list of two sets gives a warning.
     """
-    parts = [one.dataset if isinstance(one, DataLoader) else one for one in sets]
+    parts: list[Any] = [one.dataset if isinstance(one, DataLoader) else one for one in sets]
     wholes = {id(one.dataset) if isinstance(one, Subset) else None for one in parts}
     are_parts = len(wholes) == 1 and None not in wholes
     has_main_part = are_parts and len(parts) == 3 and len(parts[0]) > sum(map(len, parts[1:]))

@@ -133,8 +133,10 @@ def test_a_pinned_description_is_the_only_preprocessing(lab):
 def test_a_roster_has_one_weighting(lab):
     lab.set_rules("secure_aggregation = true\nfixed_weights = true")
     check_run(lab, SECURE, "")
-    check_run(lab, f"{SECURE} strategy=scaffold", "refuses a second weighting")
-    check_run(lab, f"{SECURE} strategy=scaffold strategy.weights=examples dtype=float32", "")
+    check_run(
+        lab, f"{SECURE} strategy=scaffold strategy.weights=uniform", "refuses a second weighting"
+    )
+    check_run(lab, f"{SECURE} strategy=scaffold dtype=float32", "")
 
 
 @pytest.mark.extended

@@ -68,7 +68,7 @@ def train_in_numpy(lab, method, names, model, rounds):
     x = [[(t[c["name"]][0] - c["mean"]) / c["scale"] for c in prepared["columns"]] for t in tables]
     x = np.column_stack([np.ones(len(names)), np.float32(x)])
     y = np.array([prepared["target"]["classes"].index(t["outcome"][0]) for t in tables])
-    weights = np.array([len(t) if method.endswith(("fedavg", "examples")) else 1 for t in tables])
+    weights = np.array([1 if method.endswith("uniform") else len(t) for t in tables])
     weights, shifts, alpha = weights / weights.sum(), np.zeros_like(x), 0.1 * (method == "feddyn")
     for _ in range(rounds):
         local = np.tile(model, (len(x), 1))
@@ -79,7 +79,7 @@ def train_in_numpy(lab, method, names, model, rounds):
             shifts -= alpha * (local - model)
         elif method != "fedavg":
             shifts += (weights @ local - local) / 0.2
-        model = weights @ local - (shifts.mean(0) / alpha if alpha else 0)
+        model = weights @ local - (weights @ shifts / alpha if alpha else 0)
     return model
 
 
@@ -88,7 +88,7 @@ def train_in_numpy(lab, method, names, model, rounds):
     [
         pytest.param("fedavg", "east", marks=pytest.mark.slow),
         pytest.param("scaffold", "east", marks=pytest.mark.slow),
-        ("scaffold strategy.weights=examples", "west"),
+        ("scaffold strategy.weights=uniform", "west"),
         ("vrl_sgd", "south"),
         ("feddyn", "east"),
     ],

@@ -4,7 +4,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal import Vmapped, simulate
-from strategies import local_sgd
+from tests.support.equal_weights import local_sgd
 from tests.support.usercode import plain
 
 RUNTIMES = {
