@@ -28,7 +28,6 @@ from fedlocal.settings.overrides import flatten_unresolved
 from fedlocal.settings.search import is_goal_metric_stated
 from fedlocal.settings.targets import build_entries, instantiate_group, instantiate_optional
 from fedlocal.slots import Guarantee
-from fedlocal.slots.mixing import Weights
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import get_logger, log_warning_once
@@ -70,21 +69,18 @@ def build_algorithm(
         privacy=privacy,
         companion=build_personalized_model_trainer(cfg, strategy) if is_strategy else None,
         protocol=protocol,
-        default_weights=_choose_default_weights(cfg, strategy),
+        default_weights="uniform" if is_strategy and _masks_signs(cfg, strategy) else "examples",
     )
 
 
-def _choose_default_weights(cfg: DictConfig, strategy: Strategy | Method) -> Weights:
-    """Return "examples", unless masked sums with unequal weights would reveal a site.
+def _masks_signs(cfg: DictConfig, strategy: Strategy) -> bool:
+    """Return whether secure aggregation sums updates of one adaptive step, which are signs.
 
-    That holds for updates of one adaptive step, which are signs, and for NIID-Bench's SCAFFOLD,
-    which would also sum them with equal weights.
+    A sum with unequal weights would reveal the signs of every site, so the sites refuse it.
     """
-    if not (isinstance(strategy, Strategy) and cfg.runtime.get("secure_aggregation")):
-        return "examples"
-    is_one_step = strategy.period.steps_in(1) == 1 and not strategy.sends_gradients
-    sends_signs = is_one_step and Guarantee.LINEAR_STEPS in strategy.inner.breaks
-    return "uniform" if sends_signs or cfg.strategy.get("form") == "niid_bench" else "examples"
+    if not cfg.runtime.get("secure_aggregation") or strategy.sends_gradients:
+        return False
+    return strategy.period.steps_in(1) == 1 and Guarantee.LINEAR_STEPS in strategy.inner.breaks
 
 
 def fill_evaluation_defaults(

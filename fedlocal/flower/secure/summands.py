@@ -32,7 +32,7 @@ NO_TARGETS = 2.0**-40
 
 TWO_WEIGHTINGS_REASON = (
     "the method sums the updates under two weightings, whose difference can reveal a site; give"
-    " all clients the same number of local steps and the method's default weights"
+    " all clients the same number of local steps, and strategy.weights=uniform"
 )
 
 

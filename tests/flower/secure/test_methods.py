@@ -64,7 +64,7 @@ def test_a_masked_run_has_the_numbers_of_the_plain_run(lab, name, dtype):
     [
         "strategy=fednova period=epochs model.batch_norm=true",
         "strategy=scaffold strategy.option=I strategy.weights=examples",
-        "strategy=scaffold strategy.form=niid_bench strategy.momentum=0.9",
+        "strategy=scaffold strategy.form=niid_bench strategy.momentum=0.9 strategy.weights=uniform",
         "strategy=fednova strategy.form=flower period=epochs downlink=qsgd",
         pytest.param("strategy=fednova strategy.form=flower period=epochs", marks=pytest.mark.slow),
         "strategy=vrl_sgd strategy.drift_rate=0.5 downlink=topk downlink.compressor.ratio=0.3",

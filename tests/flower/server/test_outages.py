@@ -176,7 +176,10 @@ def test_a_new_run_starts_with_all_sites_by_default(lab):
     assert [site["name"] for site in stored if site["is_awaited"]] == ["west"]
 
 
-@pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.slow), "scaffold"])
+@pytest.mark.parametrize(
+    "strategy",
+    [pytest.param("fedavg", marks=pytest.mark.slow), "scaffold strategy.weights=uniform"],
+)
 def test_a_site_that_is_absent_at_the_start_joins_later(lab, strategy):
     """The run equals one that knew the site from the start, and lost it for two rounds."""
     overrides = f"strategy={strategy} rounds=4 runtime.min_nodes=2 evaluate.clients=true"

@@ -155,7 +155,8 @@ class ByModel(ReadsSums, Mixing):
 
 
 def test_weights_that_a_node_cannot_know_are_refused():
-    sim = ragged.simulation(replace(strategies.local_sgd(period=1), mixing=ByModel()))
+    strategy = strategies.local_sgd(period=1, weights="uniform")
+    sim = ragged.simulation(replace(strategy, mixing=ByModel()))
     with pytest.raises(ConfigError, match=r"runtime\.send_sums=false sends each update"):
         summing(sim, 2).run()
 
