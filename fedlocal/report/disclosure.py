@@ -1,4 +1,4 @@
-"""What may leave the folder of a private run: to a tracker, or on a page that is sent to others."""
+"""Select the values of a private run that may go to a tracker, or onto a page for others."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -103,7 +103,8 @@ def read_run_entry(folder: Path) -> RunEntry:
             state = "diverged" if record.get("diverged") else "finished"
             selected = read_selected_round(record)
         else:
-            row, selected = _read_row(folder), None
+            row = _read_row(folder)
+            selected = None
             state = "failed" if (folder / ERROR).exists() else "interrupted"
             state = "running" if is_folder_locked(folder) else state
             if (folder / ORIGIN).exists():

@@ -28,7 +28,7 @@ def test_a_stored_run_without_a_checkpoint_starts_again_as_a_new_run(ends):  # n
     serve(RUN, "run")
     kept = load_origin(Path("run")).config
     split = f"K={kept['K']}", f"partition._target_={kept['partition']['_target_']}"
-    serve([*RUN, *split, "batch_order=round"], "new")
+    serve([*RUN, *split, "batch_order=round", "strategy.weights=uniform"], "new")
     assert end_of(Path("run"), KEYS) == end_of(Path("new"), KEYS)
     written = Path("run/summary.json").read_bytes()
     serve(RUN, "run")

@@ -169,6 +169,7 @@ def test_recipes(recipe):
     compare_commands(
         f"experiment={recipe} dataset=own dataset._target_={__name__}.load_images model=logistic"
         " model.initial_weights=null partition=quantity K=4 participation=0.8 rounds=2"
+        " strategy.weights=examples"
     )
 
 

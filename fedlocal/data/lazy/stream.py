@@ -179,7 +179,8 @@ class ExampleStream(Stream):
 
     def keep_fixed_reads(self) -> None:
         """Keep each example's fixed draw for later evaluations, if memory has ample room."""
-        inputs, count = self.first_example.x, len(self.targets)
+        inputs = self.first_example.x
+        count = len(self.targets)
         if count * inputs.nbytes <= _KEPT_SHARE * read_available_memory():
             self._kept = inputs.new_empty(count, *inputs.shape[1:]), np.zeros(count, bool)
 
