@@ -14,6 +14,7 @@ from fedlocal.builders.components import build_user_method
 from fedlocal.settings.compose import compose
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner import SGD, Adam, InverseTimeRate, Momentum
+from tests.support.equal_weights import scaffold
 from tests.support.methods.problem import (
     BATCH,
     SEED,
@@ -53,8 +54,8 @@ def train_alone(self, client, message):
 def test_the_gallerys_scaffold_equals_the_built_in_one(nesterov):
     options = {"momentum": 0.8, "nesterov": nesterov, "weight_decay": 0.05}
     settings = {"model": create_mlp(nn.BatchNorm1d(8)), "clip_norm": 0.5, "participation": 0.5}
-    expected = run(strategies.scaffold(RATE, H, **options), rounds=5, **settings)
-    for method in (load_example("scaffold_method").Scaffold, strategies.scaffold):
+    expected = run(scaffold(RATE, H, **options), rounds=5, **settings)
+    for method in (load_example("scaffold_method").Scaffold, scaffold):
         found = run(method(period=H), rounds=5, inner=Momentum(RATE, **options), **settings)
         assert_close(found.model.state_dict(), expected.model.state_dict())
         assert read_column(found, "lr") == read_column(expected, "lr")

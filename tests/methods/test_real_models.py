@@ -81,7 +81,8 @@ def test_fedavg_and_two_inputs():
 
 
 def test_scaffold():
-    model = run(strategies.scaffold(LR, H), create_model(), rounds=ROUNDS, batch_size=None).model
+    built_in = strategies.scaffold(LR, H, weights="uniform")
+    model = run(built_in, create_model(), rounds=ROUNDS, batch_size=None).model
     check_result(run_example("scaffold_method", "Scaffold"), model, *[2 * TRAINED + STATISTICS] * 2)
 
 
