@@ -77,6 +77,11 @@ def test_a_dataset_that_will_not_fit_is_refused_before_it_is_read(strategy):
         def __len__(self):
             return 10**12
 
+        def __getitem__(self, index):
+            # A set that draws random numbers is probed first, and may be streamed.
+            self.reads += 1
+            return self.x[index], self.y[index]
+
     huge = Huge(*TEST)
     with pytest.raises(
         ValueError, match=r"loading 1,000,000,000,000 .* in Python with stream=True"
