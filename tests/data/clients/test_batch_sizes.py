@@ -62,7 +62,7 @@ CASES = {
         {"weights": WIDTHS},
     ),
     "combined batch": (
-        replace(s.minibatch_sgd(LR), mixing=GradientStep(SGD(1.0))),
+        replace(s.minibatch_sgd(LR), mixing=GradientStep(SGD(1.0), weights="uniform")),
         {"weights": WIDTHS, "steps": 1},
     ),
     "pooled": (replace(s.minibatch_sgd(LR), mixing=PooledGradientStep(SGD(1.0))), {"steps": 1}),
